@@ -10,18 +10,23 @@ import {module}
 
 original, calls = {method}, itertools.count(1)
 
-def held(*arguments):
+def wait_then_call(*arguments):
     if next(calls) >= {call}:
         os.read(0, 1)
     return original(*arguments)
 
-{method} = held
+{method} = wait_then_call
 main()
 """
 
 
 def admin_held_at(method, words, *, call=1, **options):
-    """Start neumann-admin. It blocks before that call of `method` until its standard input is closed."""
+    """Start neumann-admin with these words, and return its process.
+
+    It blocks before call number `call` of `method`, until its standard input is closed. `options` go to
+    Popen.
+    """
     module = method.__module__
     program = _PROGRAM.format(module=module, method=f"{module}.{method.__qualname__}", call=call)
+
     return subprocess.Popen([sys.executable, "-c", program, *words], stdin=subprocess.PIPE, **options)

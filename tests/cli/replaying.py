@@ -1,4 +1,4 @@
-"""Prepares and runs the offline commands."""
+"""Prepares data directories for the tests of commands that work on a stopped node."""
 
 from __future__ import annotations
 
@@ -13,27 +13,18 @@ from tests.support.cli import Admin
 
 
 def replay(admin: Admin, archive: Path, target: Path, *words: object) -> object:
-    """Restore into a directory; returns the JSON output."""
-    ended = admin(
-        "wal-replay",
-        "--wal-dir",
-        archive,
-        "--data-dir",
-        target,
-        "--node-id",
-        "n1",
-        *words,
-        "--format",
-        "json",
-    )
+    """Restore from `archive` into the directory `target`, and return the command's JSON output."""
+    destination = ("--data-dir", target, "--node-id", "n1")
+    ended = admin("wal-replay", "--wal-dir", archive, *destination, *words, "--format", "json")
     assert ended.code == 0, ended.err
     return ended.json
 
 
-def make_one_of_two(data: Path) -> None:
-    """The newest manifest names a second voter, which answers nobody."""
+def add_unreachable_voter(data: Path) -> None:
+    """Add a second voter to the newest manifest of a data directory. Nothing listens at its address."""
     manifest = load_newest(RealDisk(), Paths(str(data)).store)
     assert manifest is not None
-    other = IdsMember("n2", b"2" * 16, "127.0.0.1:1", VOTER)
-    configuration = manifest.configuration.with_member(other)
+
+    second_voter = IdsMember("n2", b"2" * 16, "127.0.0.1:1", VOTER)
+    configuration = manifest.configuration.with_member(second_voter)
     write_manifest(RealDisk(), Paths(str(data)).store, manifest._replace(configuration=configuration))

@@ -1,4 +1,9 @@
-"""wal-push, wal-list, wal-verify and wal-search as an operator types them, on a real log's files."""
+"""The commands for a WAL archive: wal-list, wal-verify, wal-search, wal-push, archive-check and archive-stop.
+
+`admin(*words)` runs `neumann-admin` without a server, and `online(*words)` against the running `server`.
+`Cluster` writes real log files without a node. A "window" is a range of the log to which a restore is
+possible. In JSON output, "wrong" lists the problems and "lines" the timelines.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +13,20 @@ from pathlib import Path
 import pytest
 
 from neumann.env.disk import RealDisk
+from neumann.errors import (
+    ArchiveGap,
+    BadInput,
+    BeyondArchive,
+    Corrupt,
+    NotFound,
+    RefusedByState,
+    WrongHistory,
+)
 from neumann.format import command
 from neumann.format.frame import Kind
 from neumann.format.times import time_text
 from tests.backup.archive.restored import restored
-from tests.backup.restore.restoring import own
+from tests.backup.restore.restoring import own as timeline_of
 from tests.support.cli import Admin, Server
 from tests.support.histories import Cluster, rows_in, segment_files
 from tests.support.pushing import make_node
@@ -22,18 +36,24 @@ DISK = RealDisk()
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Cluster:
-    """Four archived segments with two puts each, and a snapshot directory."""
-    fresh = Cluster.fresh(DISK, str(tmp_path), 1)
+    """An archive of four segments, with the entries 1..3, 4..6, 7..9 and 10..12.
+
+    Each has a put of a new key (a0 to a3), a put of the key `often`, and a seal. The second seal is also the
+    restore point `point`.
+    """
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     for number in range(4):
-        fresh.put(f"a{number}", number)
-        fresh.put("often", number)
-        fresh.seal("point" if number == 1 else "")
-    return fresh
+        cluster.put(f"a{number}", number)
+        cluster.put("often", number)
+        cluster.seal("point" if number == 1 else "")
+    return cluster
 
 
-def bounds_hold(admin: Admin, cluster: Cluster, window: dict[str, object], beyond: int) -> None:
-    """R14: a restore accepts the whole printed window, up to its last index and nanosecond, and nothing
-    beyond it."""
+def assert_restorable(admin: Admin, cluster: Cluster, window: dict[str, object], code_beyond: int) -> None:
+    """Check that a restore accepts each bound of the printed window, to the index and the nanosecond (R14).
+
+    For the index after the window, it must exit with `code_beyond`.
+    """
     words = ("wal-replay", "--wal-dir", cluster.archive, "--dry-run")
     for flag, bound in (
         ("--until-index", window["first_index"]),
@@ -43,20 +63,24 @@ def bounds_hold(admin: Admin, cluster: Cluster, window: dict[str, object], beyon
     ):
         if bound is not None:
             assert admin(*words, flag, bound).code == 0, (flag, bound)
+
     last = window["last_index"]
     assert isinstance(last, int)
-    assert admin(*words, "--until-index", last + 1).code == beyond
+    assert admin(*words, "--until-index", last + 1).code == code_beyond
 
 
 @pytest.mark.integration
 def test_what_wal_list_prints_is_what_a_restore_accepts(admin: Admin, cluster: Cluster) -> None:
     (window,) = admin("wal-list", "--wal-dir", cluster.archive, "--format", "json").json["windows"]
     assert (window["first_index"], window["last_index"]) == (0, 12)
-    bounds_hold(admin, cluster, window, 3)
+    assert_restorable(admin, cluster, window, code_beyond=BeyondArchive.exit_code)
+
+    # Without the third segment, the window ends with the second.
     segment_files(cluster.archive)[2].unlink()
     (window,) = admin("wal-list", "--wal-dir", cluster.archive, "--format", "json").json["windows"]
     assert window["last_index"] == 6
-    bounds_hold(admin, cluster, window, 4)
+    assert_restorable(admin, cluster, window, code_beyond=ArchiveGap.exit_code)
+
     text = admin("wal-list", "--wal-dir", cluster.archive).out
     assert "recoverable  the beginning .. " in text
     assert "PROBLEM" in text
@@ -69,15 +93,19 @@ def test_wal_list_shows_all_timelines_and_how_to_restore_a_superseded_one(
     """An operator restored too early. The printed command brings the later state back."""
     child = restored(cluster, 4)
     words = ("wal-list", "--wal-dir", cluster.archive)
-    left, lives = admin(*words, "--format", "json").json["lines"]
-    assert (left["timeline"], lives["timeline"]) == (own(cluster), own(child))
-    assert (left["state"], lives["state"]) == ("left", "lives")
-    assert (lives["writes"], lives["left_out_since"]) == (1, None)
+
+    # The JSON lists the superseded timeline ("left") and the current one ("lives").
+    superseded, current = admin(*words, "--format", "json").json["lines"]
+    assert (superseded["timeline"], current["timeline"]) == (timeline_of(cluster), timeline_of(child))
+    assert (superseded["state"], current["state"]) == ("left", "lives")
+    assert (current["writes"], current["left_out_since"]) == (1, None)
+
+    # The text has a command that restores the superseded timeline.
     (line,) = [line for line in admin(*words).out.splitlines() if line.startswith("superseded")]
-    assert left["left_out_since"] in line
-    printed = line.partition("neumann-admin restore ")[2].partition(",")[0].split()
+    assert superseded["left_out_since"] in line
+    printed_options = line.partition("neumann-admin restore ")[2].partition(",")[0].split()
     options = ("--wal-dir", cluster.archive, "--to", tmp_path / "r")
-    assert admin("restore", *printed, *options).code == 0
+    assert admin("restore", *printed_options, *options).code == 0
     assert rows_in(DISK, f"{tmp_path}/r") == cluster.rows
 
 
@@ -86,14 +114,17 @@ def test_wal_list_shows_all_timelines_and_how_to_restore_a_superseded_one(
 
 def test_an_intact_archive_verifies(admin: Admin, cluster: Cluster) -> None:
     ended = admin("wal-verify", "--wal-dir", cluster.archive, "--format", "json")
-    assert (ended.code, ended.json["wrong"], ended.json["checked_files"]) == (0, [], 4)
+    assert ended.code == 0
+    assert ended.json["wrong"] == []
+    assert ended.json["checked_files"] == 4
     assert "4 of 4 files" in admin("wal-verify", "--wal-dir", cluster.archive).out
 
 
 def test_wal_verify_exits_4_for_a_gap_and_names_it(admin: Admin, cluster: Cluster) -> None:
     segment_files(cluster.archive)[1].unlink()
+
     ended = admin("wal-verify", "--wal-dir", cluster.archive)
-    assert ended.code == 4
+    assert ended.code == ArchiveGap.exit_code
     assert "4..6" in ended.out
 
 
@@ -104,38 +135,45 @@ def test_wal_verify_exits_5_for_one_flipped_bit(admin: Admin, cluster: Cluster, 
     data[offset] ^= 1
     path.write_bytes(data)
     segment_files(cluster.archive)[2].unlink()
+
     ended = admin("wal-verify", "--wal-dir", cluster.archive)
-    assert ended.code == 5  # corruption counts before the gap that it causes
+    assert ended.code == Corrupt.exit_code  # corruption counts before the gap that it causes
     assert path.name in ended.out
 
 
 def test_wal_verify_detects_a_corrupt_body_and_shortens_the_window(admin: Admin, cluster: Cluster) -> None:
-    """wal-list reads only headers, so it does not see the corruption. The window of wal-verify has been
-    read."""
+    """wal-list reads only headers, so it misses the corruption. wal-verify reads the whole window."""
     path = segment_files(cluster.archive)[2]
     data = bytearray(path.read_bytes())
     offset = data.index(b"a2")
     data[offset] ^= 1
     path.write_bytes(data)
+
     assert admin("wal-list", "--wal-dir", cluster.archive, "--format", "json").json["wrong"] == []
     verified = admin("wal-verify", "--wal-dir", cluster.archive, "--format", "json")
-    assert verified.code == 5
+    assert verified.code == Corrupt.exit_code
     assert verified.json["windows"][0]["last_index"] == 6
-    bounds_hold(admin, cluster, verified.json["windows"][0], 5)
+    assert_restorable(admin, cluster, verified.json["windows"][0], code_beyond=Corrupt.exit_code)
 
 
 def test_wal_verify_since_reads_bodies_of_newer_files_only(admin: Admin, cluster: Cluster) -> None:
-    """pgbackrest#2668, #1032: each verification read everything again."""
+    """Without --since, each verification reads everything again (as in pgbackrest#2668 and #1032)."""
     files = segment_files(cluster.archive)
     for path in (files[0], files[3]):
         data = bytearray(path.read_bytes())
         data[data.index(b"often")] ^= 1
         path.write_bytes(data)
-    since = time_text(cluster.frames[6].time_ns, 9)
+
+    since = time_text(cluster.frames[6].time_ns, 9)  # The first frame of the third segment.
     ended = admin("wal-verify", "--wal-dir", cluster.archive, "--since", since, "--format", "json")
-    assert (ended.code, ended.json["checked_files"], len(ended.json["wrong"])) == (5, 2, 1)
+    assert ended.code == Corrupt.exit_code
+    assert ended.json["checked_files"] == 2
+    assert len(ended.json["wrong"]) == 1
     assert files[3].name in ended.json["wrong"][0]
-    assert admin("wal-verify", "--wal-dir", cluster.archive, "--since", "yesterday").code == 2
+
+    assert (
+        admin("wal-verify", "--wal-dir", cluster.archive, "--since", "yesterday").code == BadInput.exit_code
+    )
 
 
 def test_an_empty_directory_fails_verification(admin: Admin, tmp_path: Path, cluster: Cluster) -> None:
@@ -143,26 +181,32 @@ def test_an_empty_directory_fails_verification(admin: Admin, tmp_path: Path, clu
     (tmp_path / "unmounted").mkdir()
     for name in ("wal-verify", "wal-search"):
         ended = admin(name, "--wal-dir", tmp_path / "unmounted")
-        assert ended.code == 10
+        assert ended.code == NotFound.exit_code
         assert "is it mounted?" in ended.err
+
     for path in segment_files(cluster.archive):
         path.unlink()
-    assert admin("wal-verify", "--wal-dir", cluster.archive).code == 10, "nothing can be restored"
+    assert admin("wal-verify", "--wal-dir", cluster.archive).code == NotFound.exit_code, (
+        "nothing can be restored"
+    )
 
 
 def test_two_clusters_and_a_missing_history(admin: Admin, cluster: Cluster, tmp_path: Path) -> None:
+    # The history file is missing.
     history = next(Path(cluster.archive).glob("*.history"))
-    kept = history.read_bytes()
+    history_bytes = history.read_bytes()
     history.unlink()
     ended = admin("wal-verify", "--wal-dir", cluster.archive)
-    assert ended.code == 4
+    assert ended.code == ArchiveGap.exit_code
     assert "its history file is missing" in ended.out
-    history.write_bytes(kept)
+
+    # It is back, but a second cluster has archived into the same directory.
+    history.write_bytes(history_bytes)
     other = Cluster.fresh(DISK, str(tmp_path / "other"), 2, archive=cluster.archive)
     other.put("x", 1)
     other.seal()
     ended = admin("wal-verify", "--wal-dir", cluster.archive)
-    assert ended.code == 6
+    assert ended.code == WrongHistory.exit_code
     assert "files of 2 clusters" in ended.out
 
 
@@ -170,14 +214,17 @@ def test_two_clusters_and_a_missing_history(admin: Admin, cluster: Cluster, tmp_
 
 
 def search(admin: Admin, cluster: Cluster, *words: object) -> list[tuple[int, str, str]]:
+    """Run wal-search, and return (index, operation, key) of each match."""
     ended = admin("wal-search", "--wal-dir", cluster.archive, *words, "--format", "json")
     assert ended.code == 0, ended.err
-    return [(e["index"], e["op"], e["key"]) for e in ended.json["entries"]]
+    return [(entry["index"], entry["op"], entry["key"]) for entry in ended.json["entries"]]
 
 
-def harm(cluster: Cluster) -> int:
-    """Write a batch that deletes the row `often` among others, and a conditional delete. Returns the index of
-    the batch."""
+def delete_rows(cluster: Cluster) -> int:
+    """Write a batch that deletes `often` among other rows, and then a conditional delete of `often`.
+
+    Returns the index of the batch.
+    """
     rows = [(command.DELETE, "t", key, None, None) for key in ("a0", "often", "a1")]
     batch = command.encode_batch([*rows, (command.PUT, "u", "often", None, command.pack_value(1))])
     frame = cluster.write(Kind.DATA, [command.encode_put("t", "x", command.pack_value(0)), batch])
@@ -187,42 +234,59 @@ def harm(cluster: Cluster) -> int:
 
 
 def test_wal_search_finds_the_entry_that_deleted_a_row(admin: Admin, cluster: Cluster) -> None:
-    index = harm(cluster)
+    index = delete_rows(cluster)
+
     assert search(admin, cluster, "--table", "t", "--key", "often", "--op", "delete") == [
         (index, "delete", "often"),
         (index + 1, "delete", "often"),
     ]
     assert search(admin, cluster, "--table", "u") == [(index, "put", "often")]
-    assert [entry[0] for entry in search(admin, cluster, "--key", "often")] == [2, 5, 8, 11, index, index + 1]
+    indexes = [entry_index for entry_index, _, _ in search(admin, cluster, "--key", "often")]
+    assert indexes == [2, 5, 8, 11, index, index + 1]
+
     text = admin("wal-search", "--wal-dir", cluster.archive, "--table", "t", "--op", "delete").out
     assert "3 of 4 rows of a batch" in text
     assert "conditional" in text
-    back = ("wal-replay", "--wal-dir", cluster.archive, "--until-index", index, "--exclusive", "--dry-run")
-    assert "batch of 4 rows" in admin(*back, "--format", "json").json["plan"]["not_taken"]["what"]
-    assert re.search(rf"first: .*delete .* \(index {index}\)", admin(*back).out)
+
+    # A restore to just before that index names the batch as the first entry that it leaves out.
+    restore_before = (
+        "wal-replay",
+        "--wal-dir",
+        cluster.archive,
+        "--until-index",
+        index,
+        "--exclusive",
+        "--dry-run",
+    )
+    assert "batch of 4 rows" in admin(*restore_before, "--format", "json").json["plan"]["not_taken"]["what"]
+    assert re.search(rf"first: .*delete .* \(index {index}\)", admin(*restore_before).out)
 
 
 def test_wal_search_by_time_and_limit(admin: Admin, cluster: Cluster) -> None:
     times = [time_text(frame.time_ns, 9) for frame in cluster.frames]
     window = ("--from", times[3], "--to", times[7])
-    assert [entry[0] for entry in search(admin, cluster, *window)] == [4, 5, 7, 8]
+    assert [index for index, _, _ in search(admin, cluster, *window)] == [4, 5, 7, 8]  # Entry 6 is a seal.
+
     limited = admin("wal-search", "--wal-dir", cluster.archive, "--limit", 3, "--format", "json").json
     assert len(limited["entries"]) == 3
     assert limited["more"] is True
     assert "there are more" in admin("wal-search", "--wal-dir", cluster.archive, "--limit", 3).out
+
     assert "nothing found" in admin("wal-search", "--wal-dir", cluster.archive, "--key", "none").out
-    assert admin("wal-search", "--wal-dir", cluster.archive, "--op", "drop").code == 2
+    assert admin("wal-search", "--wal-dir", cluster.archive, "--op", "drop").code == BadInput.exit_code
 
 
 def test_wal_search_reports_what_it_could_not_read(admin: Admin, cluster: Cluster) -> None:
     files = segment_files(cluster.archive)
     files[1].unlink()
+
     ended = admin("wal-search", "--wal-dir", cluster.archive, "--key", "often", "--format", "json")
-    assert ended.code == 4
+    assert ended.code == ArchiveGap.exit_code
     assert len(ended.json["entries"]) == 3
     assert "4..6" in ended.json["wrong"][0]
+
     files[2].write_bytes(files[2].read_bytes()[:-1])
-    assert admin("wal-search", "--wal-dir", cluster.archive, "--key", "often").code == 5
+    assert admin("wal-search", "--wal-dir", cluster.archive, "--key", "often").code == Corrupt.exit_code
 
 
 # --- wal-push ------------------------------------------------------------------------------------
@@ -233,27 +297,38 @@ def test_wal_push_and_its_refusals(admin: Admin, tmp_path: Path, monkeypatch: py
     other = make_node(DISK, str(tmp_path / "other"), seed=2)
     archive = tmp_path / "archive"
     archive.mkdir()
+
+    # An empty directory may be a missing mount, so the first file must be the history file.
     refused = admin("wal-push", node.segments[0], archive)
-    assert refused.code == 9
+    assert refused.code == RefusedByState.exit_code
     assert "is it mounted?" in refused.err
     assert refused.err.count("\n") == 1
+
     monkeypatch.chdir(tmp_path)
     assert admin("wal-push", node.history_path, "archive").code == 0
     first = admin("wal-push", node.segments[0], archive, "--format", "json")
-    assert (first.code, first.json["did"]) == (0, "copied")
+    assert first.code == 0
+    assert first.json["did"] == "copied"
+
+    # A file that is already there is accepted. A file of another cluster, or with other bytes, is not.
     assert admin("wal-push", node.segments[0], archive).out.endswith("there\n")
-    assert admin("wal-push", other.history_path, archive).code == 6
+    assert admin("wal-push", other.history_path, archive).code == WrongHistory.exit_code
     (archive / Path(node.segments[1]).name).write_bytes(b"other bytes")
-    assert admin("wal-push", node.segments[1], archive).code == 9
-    assert admin("wal-push", node.segments[0], tmp_path / "nowhere").code == 10
-    assert admin("wal-push", node.segments[0], "ftp://backup/archive").code == 2
+    assert admin("wal-push", node.segments[1], archive).code == RefusedByState.exit_code
+
+    # The destination does not exist, or is invalid.
+    assert admin("wal-push", node.segments[0], tmp_path / "nowhere").code == NotFound.exit_code
+    assert admin("wal-push", node.segments[0], "ftp://backup/archive").code == BadInput.exit_code
+
+    # --begin creates an archive, but only for a history file.
     refused = admin("wal-push", "--begin", node.segments[0], tmp_path / "new/wal")
-    assert refused.code == 9
+    assert refused.code == RefusedByState.exit_code
     assert f"wal-push --create {node.history_path}" in refused.err
     assert not (tmp_path / "new").exists()
     assert admin("wal-push", "--begin", node.history_path, tmp_path / "new/wal").code == 0
     assert admin("wal-push", "--begin", node.segments[0], tmp_path / "new/wal").code == 0
-    assert admin("wal-push", tmp_path / "x.wal", archive).code == 2
+
+    assert admin("wal-push", tmp_path / "x.wal", archive).code == BadInput.exit_code
 
 
 # --- asking the leader ---------------------------------------------------------------------------
@@ -263,17 +338,22 @@ def test_wal_push_and_its_refusals(admin: Admin, tmp_path: Path, monkeypatch: py
 def test_archive_check_reads_back_what_was_archived(online: Admin, server: Server, tmp_path: Path) -> None:
     assert online("cluster-status", "--wait", "10", "--for", "healthy").code == 0
     assert online("put", "t", "k", "1").code == 0
-    believed = online("archive-check", "--timeout", "20")
-    assert believed.code == 0
-    assert "not read back" in believed.out
+
+    # Without --wal-dir, the command can only believe the node.
+    unchecked = online("archive-check", "--timeout", "20")
+    assert unchecked.code == 0
+    assert "not read back" in unchecked.out
+
+    # With it, the command reads the file back.
     done = online("archive-check", "--wal-dir", server.archive, "--format", "json")
     assert done.code == 0, done.err
     assert Path(done.json["read_back"]["path"]).parent == server.archive
     assert "read back" in online("archive-check", "--wal-dir", server.archive).out
+
     elsewhere = online("archive-check", "--wal-dir", tmp_path)
-    assert elsewhere.code == 4
+    assert elsewhere.code == ArchiveGap.exit_code
     assert "is not there" in elsewhere.err
-    assert online("archive-check", "--wal-dir", tmp_path / "nowhere").code == 10
+    assert online("archive-check", "--wal-dir", tmp_path / "nowhere").code == NotFound.exit_code
 
 
 def test_archiving_does_not_begin_in_another_clusters_archive(
@@ -282,18 +362,20 @@ def test_archiving_does_not_begin_in_another_clusters_archive(
     """The settings of a restored copy of production still name production's archive."""
     assert online("cluster-status", "--wait", "10", "--for", "healthy").code == 0
     other = Cluster.fresh(DISK, str(tmp_path / "other"), 2)
-    listed = ("wal-list", "--wal-dir", server.archive, "--format", "json")
-    points = online(*listed).json["restore_points"]
+    list_command = ("wal-list", "--wal-dir", server.archive, "--format", "json")
+    points = online(*list_command).json["restore_points"]
+
     refused = online("archive-check", "--begin", "--wal-dir", other.archive)
-    assert refused.code == 6
+    assert refused.code == WrongHistory.exit_code
     assert other.manifest.history.cluster_id.hex() in refused.err
-    assert online(*listed).json["restore_points"] == points, "nothing was asked of the node"
+    assert online(*list_command).json["restore_points"] == points, "nothing was asked of the node"
+
     assert online("archive-check", "--begin", "--wal-dir", server.archive).code == 0
 
 
 @pytest.mark.integration
 def test_archive_stop_is_refused_while_a_command_is_set(online: Admin) -> None:
-    assert online("archive-stop").code == 2
+    assert online("archive-stop").code == BadInput.exit_code
     refused = online("archive-stop", "--reason", "why not", "--yes")
-    assert refused.code == 9
+    assert refused.code == RefusedByState.exit_code
     assert "would restart" in refused.err

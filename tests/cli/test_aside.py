@@ -1,4 +1,8 @@
-"""aside-return: a state that a restore has set aside, put back."""
+"""`aside-return` puts back the state of a data directory that a restore has moved to `aside/`.
+
+`admin(*words)` runs `neumann-admin`. `Cluster` writes the log files of one node without running it, and
+`servers.Cluster` runs three real servers.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,8 @@ import pytest
 from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.data_directory import swap
 from neumann.errors import InUse
-from tests.backup.archive.restored import number_of, restored
+from tests.backup.archive.restored import number_of as timeline_number
+from tests.backup.archive.restored import restored
 from tests.backup.restore.restoring import DISK, recover, request, run_restore
 from tests.support import cluster as servers
 from tests.support.cli import Admin
@@ -26,29 +31,37 @@ def test_a_state_that_a_restore_has_left_returns_as_a_new_timeline(admin: Admin,
         cluster.put(f"k{number}", number)
     cluster.seal()
     before = dict(cluster.rows)
-    child = restored(cluster, 2)
-    (left,) = swap.list_aside(DISK, cluster.root)
-    ended = admin("aside-return", left.id, "--data-dir", cluster.root, "--yes")
+
+    # Restore to entry 2, and write on the new timeline.
+    restored_cluster = restored(cluster, 2)
+    (aside,) = swap.list_aside(DISK, cluster.root)
+
+    # Return the old state.
+    ended = admin("aside-return", aside.id, "--data-dir", cluster.root, "--yes")
     assert ended.code == 0, ended.err
     assert "this is the state that the restore of 2023-11-14T23:13:20.000Z left" in ended.err
     assert rows_in(DISK, cluster.root) == before
-    again = Cluster.restored(cluster, cluster.root, before)
-    assert number_of(again) > number_of(child)
-    again.seal()
+
+    # It continues on a third timeline, which a restore of `latest` follows.
+    returned = Cluster.restored(cluster, cluster.root, before)
+    assert timeline_number(returned) > timeline_number(restored_cluster)
+    returned.seal()
     assert recover(LATEST, cluster, f"{tmp_path}/r") == before
 
 
 def test_a_restore_that_was_never_started_is_undone_as_if_it_had_not_been(
     admin: Admin, tmp_path: Path
 ) -> None:
-    """The other nodes still have the old timeline, and this one has its vote there."""
+    """The other nodes are still on the old timeline, so this node needs its old vote file."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     cluster.put("a", 1)
     cluster.seal()
     vote = Path(cluster.paths.vote).read_bytes()
+
     run_restore(request(parse_target(until_index=1), cluster))
-    (left,) = swap.list_aside(DISK, cluster.root)
-    assert admin("aside-return", left.id, "--data-dir", cluster.root, "--yes").code == 0
+    (aside,) = swap.list_aside(DISK, cluster.root)
+
+    assert admin("aside-return", aside.id, "--data-dir", cluster.root, "--yes").code == 0
     assert Path(cluster.paths.vote).read_bytes() == vote
 
 
@@ -64,8 +77,8 @@ def restore_first_member(cluster: servers.Cluster) -> str:
     cluster.wait_serving()
     n1.must_request("PUT", "/kv/t/new", 1)
     n1.stop()
-    (left,) = swap.list_aside(DISK, str(n1.data))
-    return left.id
+    (aside,) = swap.list_aside(DISK, str(n1.data))
+    return aside.id
 
 
 def test_without_a_configuration_it_is_refused_beside_serving_members(admin: Admin, tmp_path: Path) -> None:

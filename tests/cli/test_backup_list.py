@@ -1,4 +1,8 @@
-"""A restore accepts the times that backup-list and the other listings show (R14)."""
+"""A restore accepts the times that backup-list and the other listings show (R14).
+
+A "window" is a range of time to which a timeline can be restored. `Months` builds a repository on a simulated
+clock: `pass_days(n)` archives one write a day and takes a backup each day, or each `every` days.
+"""
 
 import re
 import shlex
@@ -10,11 +14,14 @@ from neumann.backup.archive.targets import LATEST, parse_time
 from neumann.errors import ArchiveGap, BeyondArchive
 from neumann.format.special import Marker
 from neumann.format.times import time_text
-from tests.backup.restore.restoring import own, request, run_restore
+from tests.backup.restore.restoring import own as timeline_of
+from tests.backup.restore.restoring import request, run_restore
 from tests.support.histories import SECOND, Cluster, segment_files
 from tests.support.months import DAY, Months
 
 pytestmark = pytest.mark.integration
+
+NO_BACKUPS = 100  # A value of `every` that no test reaches.
 
 
 @pytest.fixture
@@ -27,7 +34,7 @@ def months(tmp_path):
 
 @pytest.fixture
 def run(admin, months):
-    """Runs a command on the repository of `months`."""
+    """`run(*words)` runs `neumann-admin` on the repository of `months`."""
     return lambda *words: admin(*words, "--repo", months.path)
 
 
@@ -39,14 +46,16 @@ def roll_back(months):
 
 
 def check_listed_times(run):
-    """Plan restores across every window of the text and the JSON. Returns the windows of the text."""
+    """Check that a dry run accepts times across every listed window. Returns those of the text output."""
     printed = re.findall(r"restorable +(\S+) \.\. (\S+)", run("backup-list").out)
     in_json = [
-        (one["first_time"], one["last_time"])
-        for one in run("backup-list", "--format", "json").json["windows"]
+        (window["first_time"], window["last_time"])
+        for window in run("backup-list", "--format", "json").json["windows"]
     ]
+
     for first, last in {*printed, *in_json}:
-        first_ns, last_ns = parse_time(first or printed[-1][0]), parse_time(last)
+        first_ns = parse_time(first or printed[-1][0])  # In JSON, a window may have no first time.
+        last_ns = parse_time(last)
         assert first_ns <= last_ns
         for time_ns in [*range(first_ns, last_ns, DAY // 3), last_ns]:
             planned = run("restore", "--until", time_text(time_ns), "--dry-run")
@@ -89,11 +98,11 @@ def test_a_restore_of_latest_continues_the_window(months, is_rolled_back):
 
     [window] = neumann.Repository(months.path).list().timelines[-1].windows
 
-    assert (window.timeline, window.first_time_ns) == (own(months.cluster), first_ns)
+    assert (window.timeline, window.first_time_ns) == (timeline_of(months.cluster), first_ns)
 
 
 def test_a_known_corrupt_backup_does_not_undo_the_correction(months, run):
-    """The windows are computed a second time then."""
+    """With a known loss, the listing computes its windows again. They must still begin at the rollback."""
     rollback_ns = roll_back(months)
     months.pass_days(1)
     for table in (months.path / "snapshots" / months.repository().backups()[-1].id).glob("*.table"):
@@ -108,9 +117,9 @@ def test_a_known_corrupt_backup_does_not_undo_the_correction(months, run):
 
 @pytest.mark.parametrize("has_later_backup", [True, False])
 def test_a_gap_is_shown(months, run, has_later_backup):
-    months.pass_days(1, every=100)
+    months.pass_days(1, every=NO_BACKUPS)
     lost = segment_files(months.cluster.archive)[-1]
-    months.pass_days(2, every=1 if has_later_backup else 100)
+    months.pass_days(2, every=1 if has_later_backup else NO_BACKUPS)
     lost.unlink()
 
     listed = run("backup-list")
@@ -123,7 +132,7 @@ def test_a_gap_is_shown(months, run, has_later_backup):
 def test_a_retired_timeline_is_listed_with_the_option_that_selects_it(months, run):
     roll_back(months)
     months.pass_days(1)
-    assert run("timeline-retire", own(months.cluster)).code == 0
+    assert run("timeline-retire", timeline_of(months.cluster)).code == 0
 
     [(last, option)] = re.findall(r"\.\. (\S+) with (.+)", run("backup-list").out)
 
@@ -138,13 +147,15 @@ def test_one_line_has_the_command_that_checks_the_rest(admin, run):
 
 
 def test_times_with_clock_skew_are_excepted(months, run):
+    # A marker reports that the voters' clocks are a quarter of a day ahead of the log's time.
     cluster = months.cluster
     cluster.wall_ns += DAY // 2
     cluster.write_special(Marker(seal=True, feature_level=2, clock_ns=cluster.wall_ns + DAY // 4, clocks=1))
-    months.pass_days(1, every=100)
+    months.pass_days(1, every=NO_BACKUPS)
 
     [(first, last)] = re.findall(r"except +from (\S+) to (\S+),", run("backup-list").out)
 
     within = time_text((parse_time(first) + parse_time(last)) // 2)
-    codes = [run("restore", "--until", time, "--dry-run").code for time in (first, within, last)]
-    assert codes == [0, BeyondArchive.exit_code, 0]
+    assert run("restore", "--until", first, "--dry-run").code == 0
+    assert run("restore", "--until", within, "--dry-run").code == BeyondArchive.exit_code
+    assert run("restore", "--until", last, "--dry-run").code == 0

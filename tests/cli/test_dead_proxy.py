@@ -1,4 +1,8 @@
-"""All nodes are down, and `--admin` names their load balancer, which responds with an error of its own."""
+"""All nodes are down, and `--admin` names their load balancer, which responds with an error of its own.
+
+The statuses 502, 503 and 504 mean that the balancer reaches no node. A restore compares its result with the
+running cluster, if it can reach one. `admin(*words)` runs `neumann-admin`.
+"""
 
 import json
 import threading
@@ -6,11 +10,17 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
+from neumann.errors import Corrupt, NeumannError, Unavailable
 from tests.support.months import Months
 from tests.support.statuses import leader_status
 
+FAILED = NeumannError.exit_code
+DOWN = Unavailable.exit_code
+
 
 class Balancer(BaseHTTPRequestHandler):
+    """Answers each request with the next of the server's `replies`."""
+
     def do_GET(self):
         replies = self.server.replies
         status, body = replies.pop(0) if len(replies) > 1 else replies[0]
@@ -36,7 +46,7 @@ def proxy():
 
 @pytest.fixture
 def through_proxy(admin, proxy, tmp_path):
-    """Runs a command on a repository, while the proxy responds with a status and a body."""
+    """`through_proxy(status, body, *words)` runs a command on a repository. The proxy sends that reply."""
 
     def run(status, body, *words):
         proxy.replies = [(status, body)]
@@ -50,30 +60,41 @@ def through_proxy(admin, proxy, tmp_path):
 @pytest.mark.parametrize(
     ("status", "body", "flags"),
     [
-        (502, b"<h1>Bad Gateway</h1>", ["--dry-run", "--data-dir"]),
-        (503, b'{"code": 503, "message": "no healthy upstream"}', ["--to"]),
-        (504, b"", ["--as-new-cluster", "--data-dir"]),
+        pytest.param(502, b"<h1>Bad Gateway</h1>", ["--dry-run", "--data-dir"], id="HTML page"),
+        pytest.param(
+            503, b'{"code": 503, "message": "no healthy upstream"}', ["--to"], id="JSON of the proxy"
+        ),
+        pytest.param(504, b"", ["--as-new-cluster", "--data-dir"], id="empty body"),
     ],
 )
 def test_a_restore_continues_and_says_that_nothing_was_compared(through_proxy, tmp_path, status, body, flags):
     words = "restore", "--until", "latest", "--node-id", "n1", *flags, tmp_path / "new"
+
     ended = through_proxy(status, body, *words)
-    assert ended.code == 0 and ended.err.count("not compared") == 1, ended.err
+
+    assert ended.code == 0, ended.err
+    assert ended.err.count("not compared") == 1, ended.err
 
 
 @pytest.mark.parametrize(
-    ("status", "body", "code"), [(404, b"", 1), (503, b'{"code": "corrupt", "error": "a bad file"}', 5)]
+    ("status", "body", "code"),
+    [
+        pytest.param(404, b"", FAILED, id="another status"),
+        pytest.param(
+            503, b'{"code": "corrupt", "error": "a bad file"}', Corrupt.exit_code, id="a node's error"
+        ),
+    ],
 )
 def test_other_errors_still_stop_a_restore(through_proxy, status, body, code):
     assert through_proxy(status, body, "restore", "--until", "latest", "--dry-run").code == code
 
 
 def test_a_check_still_fails(through_proxy):
-    assert through_proxy(502, b"", "verify").code == 1
+    assert through_proxy(502, b"", "verify").code == FAILED
 
 
 @pytest.mark.parametrize("command", ["status", "cluster-status"])
-@pytest.mark.parametrize(("status", "code"), [(502, 8), (503, 8), (504, 8), (404, 1)])
+@pytest.mark.parametrize(("status", "code"), [(502, DOWN), (503, DOWN), (504, DOWN), (404, FAILED)])
 def test_status_exits_as_down_only_if_the_proxy_reaches_no_node(admin, proxy, command, status, code):
     """Bug: it exited 1, like a DEGRADED cluster."""
     proxy.replies = [(status, b"")]

@@ -1,4 +1,9 @@
-"""The warnings about log before the window lead to a history, and only where it can help."""
+"""`history` warns if the log before its start may have more changes, and prints a command that shows them.
+
+By default, the history of a table or a writer covers only the recent log. The fixture `log` writes entries
+directly into a repository: `log.open(name)` opens a session of a program, and `log.write(session, ...)`
+writes a batch, without a session if that is 0. `history(*words)` runs `neumann-admin history` on it.
+"""
 
 import json
 import re
@@ -15,10 +20,13 @@ from tests.support.histories import SECOND, segment_files
 
 @pytest.fixture
 def runs(log):
-    """A job has zeroed one row on each of three nights. A backup follows each run."""
+    """The sessions of a job that zeroed row a 250 hours ago, b 30 hours ago and c 2 hours ago.
+
+    A backup follows each run. The table's name, "-t", looks like an option.
+    """
     runs = []
-    for hours, key in ((250, "a"), (30, "b"), (2, "c")):
-        log.cluster.now_ns = time.time_ns() - hours * 3600 * SECOND
+    for hours_ago, key in ((250, "a"), (30, "b"), (2, "c")):
+        log.cluster.now_ns = time.time_ns() - hours_ago * 3600 * SECOND
         log.write(0, Put("-t", key, {"x": 1}))
         runs.append(log.open("job.py"))
         log.write(runs[-1], Put("-t", key, {"x": 0, "state": "a b"}))
@@ -26,9 +34,11 @@ def runs(log):
     return runs
 
 
-def follow(admin, warning):
+def keys_from_advice(admin, warning):
+    """Run the `history` command at the end of a warning, and return the keys of its changes as one string."""
     command, *words = shlex.split(warning.rpartition("neumann-admin ")[2])
     assert command == "history"
+
     ended = admin(command, "--format=json", *words)
     assert ended.code == 0, ended.err
     return "".join(json.loads(line)["key"] for line in ended.out.splitlines())
@@ -46,12 +56,13 @@ def follow(admin, warning):
 )
 def test_the_default_start_warns_of_earlier_nights(admin, log, runs, selection):
     [warning] = log.repo().history(**selection).warnings
-    assert follow(admin, warning) == "abc"
+
+    assert keys_from_advice(admin, warning) == "abc"
     assert not log.repo().history(**selection, since="1 day ago").warnings
 
 
 def test_the_command_warns_for_a_field_but_not_for_a_table_or_a_new_run(admin, history, runs):
-    assert follow(admin, history("--field=x", "--", "-t").err) == "abc"
+    assert keys_from_advice(admin, history("--field=x", "--", "-t").err) == "abc"
     assert not history("--", "-t").err
     assert not history(f"--writer=job.py:{runs[-1]}").err
 
@@ -60,6 +71,7 @@ def test_a_revert_in_python_warns_if_it_selects_a_field(log, runs, tmp_path):
     repo = log.repo()
     changes = repo.history("-t", only="updated")
     repo.restore(tmp_path / "data", node_id="n1", until="latest")
+
     with neumann.sync.open(tmp_path / "data", timeout_s=60) as db:
         assert not db.revert(changes, confirm=False).warnings
         [warning] = db.revert(changes, fields=["x"], confirm=False).warnings
@@ -68,7 +80,7 @@ def test_a_revert_in_python_warns_if_it_selects_a_field(log, runs, tmp_path):
 
 def test_an_old_run_is_refused_with_the_command_that_finds_it(admin, log, runs):
     refusal = admin("history", f"--writer=job.py:{runs[1]}", "--repo", log.repo().location)
-    assert follow(admin, refusal.err) == "b"
+    assert keys_from_advice(admin, refusal.err) == "b"
 
 
 @pytest.mark.parametrize("fault", ["expired", "corrupt"])
@@ -78,8 +90,9 @@ def test_bad_old_log_does_not_stop_a_repair(admin, log, runs, fault):
         oldest.unlink()
     else:
         oldest.write_bytes(bytes(oldest.stat().st_size))
+
     [warning] = log.repo().history(writer="job.py").warnings
-    assert follow(admin, warning) == "bc"
+    assert keys_from_advice(admin, warning) == "bc"
 
 
 def test_the_advice_ends_before_a_gap(admin, log):
@@ -87,18 +100,21 @@ def test_the_advice_ends_before_a_gap(admin, log):
         log.write(0, Put("t", key, 1))
         log.cluster.snapshot(f"{log.location}/snapshots")
     segment_files(log.cluster.archive)[1].unlink()
+
     [warning] = log.repo().history(writer="unnamed").warnings
-    assert follow(admin, warning) == "a"
+    assert keys_from_advice(admin, warning) == "a"
 
 
 def test_two_bounds_get_no_advice_of_an_earlier_start(log, history):
     session = log.open("shop.py")
-    since, until = [log.write(session, Put("t", key, 1)) for key in "ab"]
+    since = log.write(session, Put("t", "a", 1))
+    until = log.write(session, Put("t", "b", 1))
+
     assert not log.repo().history(writer="shop.py", since=since, until=until).warnings
     for words in (["--to", until], ["--to", until, "t"], ["--to=latest", "--writer=shop.py"]):
         ended = history("--from", since, *words)
         assert not ended.err
-        assert not re.search(rf"--from(?! {since} )", ended.out)
+        assert not re.search(rf"--from(?! {since} )", ended.out), "it offers another start"
 
 
 def test_a_young_store_logs_no_warning(log, caplog):

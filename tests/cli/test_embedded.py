@@ -1,4 +1,8 @@
-"""Commands on an embedded store, running or stopped, with nothing but --data-dir."""
+"""Commands reach an embedded store, running or stopped, with no other option than --data-dir.
+
+`admin(*words)` runs `neumann-admin`, and returns the exit `code`, the standard output `out` and the standard
+error `err`. A tuple key is built with `neumann.key(...)`, and typed as JSON with --key-json.
+"""
 
 from __future__ import annotations
 
@@ -22,6 +26,7 @@ pytestmark = pytest.mark.integration
 
 
 def files_in(directory):
+    """Return the change time and the content of each path, so that any write shows."""
     paths = [directory, *directory.rglob("*")]
     return {path: (path.stat().st_ctime_ns, path.is_file() and path.read_bytes()) for path in paths}
 
@@ -46,26 +51,33 @@ def test_a_stopped_store_shows_every_row_and_stays_unchanged(admin, stopped, nam
     directory = stopped.with_name(name)
     before = files_in(directory)
     options = "--data-dir", directory, "--quiet"
+
     exported = admin("export", "t", *options)
     kept, new = map(json.loads, exported.out.splitlines())
-    assert (kept["value"], new["key"], exported.err) == (2, "new", "")
+    assert kept["value"] == 2
+    assert new["key"] == "new"
+    assert exported.err == ""
     assert 0 < new["expires_in"] <= 3600
+
     assert admin("query", "SELECT key FROM t", "--format=json", *options).json["rows"] == [["kept"], ["new"]]
     assert admin("get", "t", "new", *options).json == "only in the log"
     assert admin("tables", *options).out.split() == ["neumann_expiry", "t"]
     assert admin("get", "t", "deleted", *options).code == NotFound.exit_code
+
     assert files_in(directory) == before
 
 
 def test_a_corrupt_log_or_a_wrong_directory_is_not_an_absent_row(admin, stopped):
     for path in (stopped / "raft/wal").iterdir():
         path.write_bytes(path.read_bytes().replace(b"only in", b"ONLY IN"))
+
     assert admin("get", "t", "new", "--data-dir", stopped).code == Corrupt.exit_code
     assert admin("get", "t", "new", "--data-dir", stopped / "typo").code == Unavailable.exit_code
     assert admin("tables", "--data-dir", stopped / "typo").code == Unavailable.exit_code
 
 
 def test_reading_only_a_snapshot_warns_despite_quiet(admin, stopped):
+    """While a process has the store open without sharing it, a command can read only its snapshot."""
     with neumann.sync.open(stopped):
         for words in (("get", "t", "kept"), ("export", "t"), ("query", "SELECT 1")):
             ended = admin(*words, "--data-dir", stopped, "--quiet")
@@ -78,27 +90,38 @@ def test_a_member_with_peers_is_not_taken_for_a_whole_store(admin, tmp_path):
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
         directory = cluster.members[0].data
+
     assert admin("query", "SELECT 1", "--data-dir", directory, "--quiet").err.startswith("warning")
     with pytest.raises(NeumannError), neumann.sync.open(directory, wait_s=0):
         pass
 
 
 def test_the_directory_names_repository_key_and_retention_and_a_copy_opens(admin, tmp_path):
-    data, key, copy = (tmp_path / name for name in ("data", "key", "copy"))
+    data = tmp_path / "data"
+    key = tmp_path / "key"
+    copy = tmp_path / "copy"
     create_key_file(str(key))
     row = "t", "--key-json", '["ann", 43]', "--data-dir", data
+
     with neumann.sync.open(data, protect=tmp_path / "repo", encryption_key_file=key, keep_min=9) as db:
         assert admin("put", *row, "-5").code == 0
         db.wait_protected(60)
+
+        # The commands find the repository, its key and the retention setting through --data-dir.
         assert admin("get", *row, "--until", "latest").json == -5
         assert neumann.key("ann", 43) in admin("wal-search", "--table", *row).out
         assert neumann.key("ann", 43) in admin("query", "SELECT key FROM t", "--data-dir", data).out
         assert admin("scan", "t", "--data-dir", data).out.split()[0] == neumann.key("ann", 43)
-        assert Call(None, None, "text", None, None, 60, True, node_dir=str(data)).backup.keep_min == 9
+        call = Call(None, None, "text", None, None, timeout_s=60, quiet=True, node_dir=str(data))
+        assert call.backup.keep_min == 9
+
         restore = "restore", "--data-dir", data, "--until", "latest", "--as-new-cluster", "--to", copy
         assert admin(*restore, "--node-id", "n1").code == 0
+
         assert admin("delete", *row).code == 0
         assert admin("get", *row).code == NotFound.exit_code
+
+    # The restored copy opens under the node id of the restore, and under no other.
     with pytest.raises(NeumannError), neumann.sync.open(copy, node_id="embedded"):
         pass
     for shared in (False, True):

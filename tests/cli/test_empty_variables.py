@@ -1,6 +1,8 @@
-"""An empty variable overrides the configuration file, with a warning.
+"""An empty environment variable overrides the configuration file, with a warning.
 
 Bug: it silently turned off encryption, tokens or backups.
+
+`sole_node` is a server that is not started yet. Its configuration file ends with the section [backup].
 """
 
 import subprocess
@@ -52,30 +54,31 @@ def test_a_variable_that_clears_nothing_has_no_warning(line, value, flag):
 
 
 @pytest.mark.integration
-def test_the_server_warns_at_a_check_a_start_and_a_reload(alone, admin):
-    alone.config.write_text(alone.config.read_text() + 'encryption_key_file = "/backup.key"\n')
+def test_the_server_warns_at_a_check_a_start_and_a_reload(sole_node, admin):
+    sole_node.config.write_text(sole_node.config.read_text() + 'encryption_key_file = "/backup.key"\n')
     launcher = ("env", f"{KEY_VARIABLE}=", NEUMANN)
 
-    check = [*launcher, "--config", alone.config, "--check-config"]
+    check = [*launcher, "--config", sole_node.config, "--check-config"]
     assert KEY_VARIABLE in subprocess.run(check, capture_output=True, text=True, check=True).stderr
 
-    alone.start("--bootstrap", launcher=launcher)
-    wait_until(lambda: alone.log.read_text().count(KEY_VARIABLE) == 1, "the warning of the start")
+    sole_node.start("--bootstrap", launcher=launcher)
+    wait_until(lambda: sole_node.log.read_text().count(KEY_VARIABLE) == 1, "the warning of the start")
 
-    assert admin("reload", "--admin", alone.admin_url).code == 0
-    wait_until(lambda: alone.log.read_text().count(KEY_VARIABLE) == 2, "the warning of the reload")
+    assert admin("reload", "--admin", sole_node.admin_url).code == 0
+    wait_until(lambda: sole_node.log.read_text().count(KEY_VARIABLE) == 2, "the warning of the reload")
 
 
 @pytest.mark.integration
-def test_a_backup_warns_if_only_its_own_environment_clears_the_key(alone, tmp_path, monkeypatch):
+def test_a_backup_warns_if_only_its_own_environment_clears_the_key(sole_node, tmp_path, monkeypatch):
     """The node's log says nothing then. A command that uses no repository has no reason to warn."""
-    alone.start("--bootstrap")
-    alone.config.write_text(alone.config.read_text() + 'encryption_key_file = "/backup.key"\n')
-    environ = {"NEUMANN_CONFIG": str(alone.config), KEY_VARIABLE: ""}
+    sole_node.start("--bootstrap")
+    sole_node.config.write_text(sole_node.config.read_text() + 'encryption_key_file = "/backup.key"\n')
+    environ = {"NEUMANN_CONFIG": str(sole_node.config), KEY_VARIABLE: ""}
 
     put = run_admin(("put", "t", "k", "1"), environ, monkeypatch)
     backup = run_admin(("backup", "--repo", tmp_path / "new", "--init"), environ, monkeypatch)
 
-    assert (put.code, backup.code) == (0, 0)
+    assert put.code == 0
+    assert backup.code == 0
     assert KEY_VARIABLE not in put.err
     assert backup.err.count(KEY_VARIABLE) == 1

@@ -1,4 +1,8 @@
-"""Encrypted repositories through the commands and the library."""
+"""The commands and the library read and write encrypted repositories, and refuse a wrong key.
+
+`admin(*words)` runs `neumann-admin`. The repositories of the fixture `site` hold the archive and the
+snapshots of a stopped server with the rows k0 to k9.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +15,11 @@ import pytest
 import neumann
 from neumann import config
 from neumann.cli.commands import group
-from neumann.errors import ConfigError, WrongKey
+from neumann.errors import ConfigError, Corrupt, WrongKey
 from tests.support.cli import run_admin
 
-KEY = "--encryption-key-file"
-READERS = [
+KEY_OPTION = "--encryption-key-file"
+READING_COMMANDS = [
     ("backup-list",),
     ("backup-verify", "latest"),
     ("drill",),
@@ -29,17 +33,18 @@ READERS = [
 ]
 
 
-def stored(directory):
+def contents_of(directory):
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
 @pytest.fixture(scope="module")
 def site(stopped, tmp_path_factory):
-    """`plain`, its copy `sealed` under `key`, and the unrelated key `other`."""
+    """A directory with the repository `plain`, its copy `sealed` under `key`, and the key `other`."""
     root = tmp_path_factory.mktemp("encryption")
     shutil.copytree(stopped.archive, root / "plain/wal")
     shutil.copytree(stopped.data / "raft/snapshots", root / "plain/snapshots", symlinks=True)
     (root / "sealed").mkdir()
+
     copy = ("backup-copy", root / "sealed", "--repo", root / "plain", "--target-key-file", root / "key")
     with pytest.MonkeyPatch.context() as patch:
         for words in (("key-create", root / "key"), ("key-create", root / "other"), copy):
@@ -51,47 +56,67 @@ def site(stopped, tmp_path_factory):
 def test_every_command_that_takes_a_repository_takes_a_key():
     for name, command in group.commands.items():
         options = {option for param in command.params for option in param.opts}
-        assert (KEY in options) == ("--repo" in options or name in ("wal-push", "wal-receive")), name
+        takes_repository = "--repo" in options or name in ("wal-push", "wal-receive")
+        assert (KEY_OPTION in options) == takes_repository, name
 
 
-@pytest.mark.parametrize("words", READERS, ids=lambda words: words[0])
+@pytest.mark.parametrize("words", READING_COMMANDS, ids=lambda words: words[0])
 def test_a_command_works_with_the_key_and_changes_nothing_without(admin, site, words):
-    before = stored(site / "sealed")
-    for key in ((), (KEY, site / "other")):
-        refused = admin(*words, "--repo", site / "sealed", "--format", "json", *key)
-        assert (refused.code, json.loads(refused.err)["code"]) == (2, "wrong_key")
-    assert stored(site / "sealed") == before
-    done = admin(*words, "--repo", site / "sealed", KEY, site / "key")
+    before = contents_of(site / "sealed")
+
+    for key_options in ((), (KEY_OPTION, site / "other")):
+        refused = admin(*words, "--repo", site / "sealed", "--format", "json", *key_options)
+        assert refused.code == WrongKey.exit_code
+        assert json.loads(refused.err)["code"] == "wrong_key"
+    assert contents_of(site / "sealed") == before
+
+    done = admin(*words, "--repo", site / "sealed", KEY_OPTION, site / "key")
     assert done.code == 0, done.out + done.err
 
 
 def test_copies_convert_in_both_directions_and_the_key_can_change(admin, site, tmp_path):
-    sealed, plain = shutil.copytree(site / "sealed", tmp_path / "sealed"), tmp_path / "plain"
+    sealed = shutil.copytree(site / "sealed", tmp_path / "sealed")
+    plain = tmp_path / "plain"
     assert [path.name for path in sealed.iterdir()] == ["encrypted"]
-    assert admin("key-change", site / "other", "--repo", sealed, KEY, site / "key").code == 0
-    assert admin("backup-list", "--repo", sealed, KEY, site / "key").code == 2
+
+    # After a key change, the old key is refused.
+    assert admin("key-change", site / "other", "--repo", sealed, KEY_OPTION, site / "key").code == 0
+    assert admin("backup-list", "--repo", sealed, KEY_OPTION, site / "key").code == WrongKey.exit_code
+
+    # A copy with an empty target key has the original bytes.
     plain.mkdir()
-    assert (
-        admin("backup-copy", plain, "--repo", sealed, KEY, site / "other", "--target-key-file", "").code == 0
+    decrypted = admin(
+        "backup-copy", plain, "--repo", sealed, KEY_OPTION, site / "other", "--target-key-file", ""
     )
-    for path, data in stored(site / "plain/wal").items():
+    assert decrypted.code == 0
+    originals = contents_of(site / "plain/wal")
+    assert originals
+    for path, data in originals.items():
         assert (plain / "wal" / path.name).read_bytes() == data
+
+    # A copy back finds that the encrypted repository has everything already.
     again = admin(
         "backup-copy", sealed, "--repo", plain, "--target-key-file", site / "other", "--format", "json"
     )
-    assert (again.code, again.json["moved_bytes"]) == (0, 0)
+    assert again.code == 0
+    assert again.json["moved_bytes"] == 0
 
 
 def test_a_key_change_prints_the_command_for_each_copy(admin, site, tmp_path):
-    sealed, offsite = shutil.copytree(site / "sealed", tmp_path / "sealed"), tmp_path / "second site"
+    sealed = shutil.copytree(site / "sealed", tmp_path / "sealed")
+    offsite = tmp_path / "second site"
     offsite.mkdir()
-    both = tmp_path / "both"
-    both.write_text((site / "key").read_text() + (site / "other").read_text())
-    assert admin("backup-copy", offsite, "--repo", sealed, KEY, both).code == 0
-    change = ("key-change", site / "other", "--repo", sealed, KEY, both)
+    both_keys = tmp_path / "both"
+    both_keys.write_text((site / "key").read_text() + (site / "other").read_text())
+    assert admin("backup-copy", offsite, "--repo", sealed, KEY_OPTION, both_keys).code == 0
+
+    change = ("key-change", site / "other", "--repo", sealed, KEY_OPTION, both_keys)
     assert admin(*change, "--format", "json").json["copies"] == [str(offsite)]
-    assert admin(*shlex.split(admin(*change).out.splitlines()[-1])[1:]).code == 0
-    assert admin("backup-list", "--repo", offsite, KEY, site / "other").code == 0
+
+    # The last line is the command that changes the key of the copy.
+    _program, *printed = shlex.split(admin(*change).out.splitlines()[-1])
+    assert admin(*printed).code == 0
+    assert admin("backup-list", "--repo", offsite, KEY_OPTION, site / "other").code == 0
 
 
 @pytest.mark.integration
@@ -102,20 +127,27 @@ def test_a_tampered_object_is_corruption(admin, site, tmp_path, pattern):
     sealed = shutil.copytree(site / "sealed", tmp_path / "sealed")
     path = max((sealed / "encrypted").glob(pattern))
     path.write_bytes(path.read_bytes()[:-1])
+
     # An older backup is a known loss once it has been reported. The rest can be repaired, and keeps failing.
-    for command in ("verify-checksums", "drill")[: 1 if pattern.startswith("snapshots") else 2]:
-        done = admin(command, "--repo", sealed, KEY, site / "key")
-        assert done.code == 5, done.out + done.err
-    assert pattern != "key.2" or admin("drill", "--repo", sealed, KEY, site / "key").code == 5
+    commands = ["verify-checksums"] if pattern.startswith("snapshots") else ["verify-checksums", "drill"]
+    for command in commands:
+        done = admin(command, "--repo", sealed, KEY_OPTION, site / "key")
+        assert done.code == Corrupt.exit_code, done.out + done.err
+    if pattern == "key.2":
+        assert admin("drill", "--repo", sealed, KEY_OPTION, site / "key").code == Corrupt.exit_code
 
 
 def test_wal_push_never_writes_clear_text_into_an_encrypted_repository(admin, site, stopped, tmp_path):
     files = sorted(stopped.archive.iterdir(), key=lambda path: (path.suffix, path.name))
     for path in files:
-        assert admin("wal-push", path, tmp_path / "wal", KEY, site / "key").code == 0
-    assert admin("wal-push", files[0], tmp_path / "wal", "--begin").code == 2
+        assert admin("wal-push", path, tmp_path / "wal", KEY_OPTION, site / "key").code == 0
+
+    # Without the key, a push is refused even with --begin.
+    assert admin("wal-push", files[0], tmp_path / "wal", "--begin").code == WrongKey.exit_code
     assert [path.name for path in tmp_path.iterdir()] == ["encrypted"]
-    assert admin("get", "t", "k9", "--until", "latest", "--repo", tmp_path, KEY, site / "key").code == 0
+    assert (
+        admin("get", "t", "k9", "--until", "latest", "--repo", tmp_path, KEY_OPTION, site / "key").code == 0
+    )
 
 
 def test_a_node_with_a_key_refuses_an_archive_command_in_clear_text():
@@ -132,8 +164,10 @@ async def test_a_store_with_a_key_takes_encrypted_backups(site, tmp_path):
     async with neumann.open(tmp_path / "data", encryption_key_file=site / "key") as db:
         await db.put("customers", "ada", "lovelace")
         await db.backup(tmp_path / "repo", name="first")
-    words = (b"customers", b"lovelace", b"first")
-    assert not any(word in data for data in stored(tmp_path / "repo").values() for word in words)
+
+    secrets = (b"customers", b"lovelace", b"first")
+    assert not any(secret in data for data in contents_of(tmp_path / "repo").values() for secret in secrets)
+
     with pytest.raises(WrongKey):
         neumann.Repository(tmp_path / "repo").list()
     repository = neumann.Repository(tmp_path / "repo", encryption_key_file=site / "key")
@@ -147,5 +181,6 @@ def test_a_part_that_fails_authentication_is_not_the_end_of_the_log(admin, site,
     repo = shutil.copytree(site / "sealed", tmp_path / "repo")
     last = max(repo.glob("encrypted/wal/*.wal"))
     last.rename(f"{last}.part")  # the name is authenticated too
+
     for words in (("restore", "--until", "latest", "--dry-run"), ("wal-verify",)):
-        assert admin(*words, "--repo", repo, KEY, site / "key").code == 5
+        assert admin(*words, "--repo", repo, KEY_OPTION, site / "key").code == Corrupt.exit_code

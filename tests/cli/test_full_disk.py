@@ -39,6 +39,7 @@ def directory(tmp_path_factory):
 
 
 def run_beside_small_disk(directory, script):
+    """Run a shell script in a mount namespace of its own, in which `small` is a disk of 64 KiB."""
     return subprocess.run(
         ["unshare", "-rm", "sh", "-c", f"{MOUNT_SMALL_DISK} && {script}"],
         cwd=directory,

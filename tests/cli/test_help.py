@@ -1,4 +1,9 @@
-"""The help of `neumann-admin`: headings, examples, JSON, completion, progress bars."""
+"""The help of `neumann-admin`, the JSON output of every command, shell completion and progress bars.
+
+`admin(*words)` runs the program without a server, and `online(*words)` against the running `server`.
+`group.commands` has every command by name. `COMMANDS` lists them under the headings of the help, and `COMMON`
+are those of the short help.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,7 @@ from neumann.cli import output
 from neumann.cli.command_table import ALIASES, COMMANDS, COMMON, example_of
 from neumann.cli.commands import COMPLETION_VARIABLE, group
 from neumann.env.disk import RealDisk
-from neumann.errors import RefusedByState
+from neumann.errors import BadInput, RefusedByState
 from neumann.offline.tools.verify_directory import verify_directory
 from neumann.progress import UNKNOWN
 from tests.support.cli import Admin, Server
@@ -33,6 +38,7 @@ def test_every_command_stands_under_one_heading() -> None:
     for name, aliases in ALIASES.items():
         assert all(group.commands[alias].callback is group.commands[name].callback for alias in aliases)
         listed += aliases
+
     assert sorted(listed) == sorted(group.commands)
 
 
@@ -41,23 +47,38 @@ def test_an_example_is_a_call_of_its_command(name: str) -> None:
     line = EXAMPLES[name].partition("|")[0].removeprefix("source <(").removesuffix(")")
     program, command, *words = shlex.split(line)
     assert (program, command) == ("neumann-admin", name)
-    group.commands[name].make_context(name, words)
+
+    group.commands[name].make_context(name, words)  # This raises if the arguments do not parse.
 
 
 def test_help(admin: Admin) -> None:
-    short, text = admin("--help").out, admin("--help-all").out
-    assert len(short.splitlines()) <= 25
-    assert "--help-all" in short
-    assert all(f"\n  {name} " in short and name in group.commands for name in COMMON)
+    short_help = admin("--help").out
+    full_help = admin("--help-all").out
+
+    # The short help fits a screen, and has the common commands and those of the runbook.
+    assert len(short_help.splitlines()) <= 25
+    assert "--help-all" in short_help
+    for name in COMMON:
+        assert f"\n  {name} " in short_help
+        assert name in group.commands
     assert {"history", "revert"} <= set(COMMON)  # Every step of an undo.
     runbook = ["cluster-info", "cluster-status", "init-cluster", "pause-writes", "resume-writes", "stats"]
-    assert all(name in short for name in (*runbook, "verify-checksums", "wal-replay"))
-    assert all(text.count(f"\n  {name} ") == 1 for names in COMMANDS.values() for name in names)
-    assert [line for line in text.splitlines() if line.rstrip(":") in COMMANDS] == [f"{h}:" for h in COMMANDS]
+    for name in (*runbook, "verify-checksums", "wal-replay"):
+        assert name in short_help
+
+    # The full help has each command once, and the headings in order.
+    for names in COMMANDS.values():
+        for name in names:
+            assert full_help.count(f"\n  {name} ") == 1, name
+    headings = [line for line in full_help.splitlines() if line.rstrip(":") in COMMANDS]
+    assert headings == [f"{heading}:" for heading in COMMANDS]
+
+    # An alias is in the line of its command.
     for name, aliases in ALIASES.items():
         for alias in aliases:
-            [line] = [line for line in text.splitlines() if alias in line]
+            [line] = [line for line in full_help.splitlines() if alias in line]
             assert line.split()[0] == name
+
     assert EXAMPLES["scan"] in admin("scan", "--help").out
 
 
@@ -66,7 +87,7 @@ def test_help(admin: Admin) -> None:
 
 @pytest.fixture(scope="module")
 def archived(server: Server) -> Iterator[Path]:
-    """A segment in the server's archive; the server has rows by then."""
+    """Give the server a row and a snapshot, and provide a segment of its archive."""
     environ = {**os.environ, "NEUMANN_ADMIN": server.admin_url}
     for words in (["put", "t", "k", "1"], ["archive-flush"], ["snapshot"]):
         subprocess.run([BIN / "neumann-admin", *words], check=True, env=environ, capture_output=True)
@@ -97,14 +118,19 @@ def prepare_files(name: str, server: Server, scratch: Path) -> None:
         (scratch / "log/wal").symlink_to(server.archive)
 
 
-def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[object]:
-    """A harmless call of that command. It first returns what is in aside/, then deletes something else."""
+def harmless_arguments(name: str, server: Server, segment: Path, scratch: Path) -> list[object]:
+    """Prepare a harmless call of this command, and return its arguments.
+
+    The commands share `scratch`, and some use what an earlier one has left: `init-cluster` creates the data
+    directory `scratch/i` for `rejoin` and the aside commands, for example.
+    """
     prepare_files(name, server, scratch)
     exported = scratch / "exported"
     exported.write_text('{"table": "t", "key": "k", "value": 2}')
+
     window = ["--from", "0", "--repo", scratch / "log"]
     restore = ["--wal-dir", server.archive, "--until", "latest", "--as-new-cluster", "--node-id", "x"]
-    given: dict[str, list[object]] = {
+    arguments_by_command: dict[str, list[object]] = {
         "archive-stop": ["--reason", "here archive_command is set, so it is refused"],
         "aside-delete": ["kept", "--data-dir", scratch / "i", "--yes"],
         "aside-list": ["--data-dir", server.data],
@@ -162,17 +188,25 @@ def words_of(name: str, server: Server, segment: Path, scratch: Path) -> list[ob
         "token-create": ["nightly", "backup"],
         "watch": ["t", "--since", "1", "--limit", "1"],
     }
-    return given.get(name, [])
+    return arguments_by_command.get(name, [])
 
 
 @pytest.mark.integration
 def test_every_command_speaks_json(server: Server, archived: Path, online: Admin, tmp_path: Path) -> None:
     for name in EXAMPLES:
-        ended = online(name, *words_of(name, server, archived, tmp_path), "--format", "json", "--quiet")
+        ended = online(
+            name, *harmless_arguments(name, server, archived, tmp_path), "--format", "json", "--quiet"
+        )
+
         # Refused: archiving is set up, n9 has not joined, and the state is the only one.
         refused = name in ("archive-stop", "member-promote", "rejoin")
         assert ended.code == (RefusedByState.exit_code if refused else 0), (name, ended)
-        json.loads(ended.out.splitlines()[0] if name == "history" else ended.out or ended.err)
+
+        # The output parses. That of `history` has one JSON value in each line.
+        if name == "history":
+            json.loads(ended.out.splitlines()[0])
+        else:
+            json.loads(ended.out or ended.err)
 
 
 # --- completion ----------------------------------------------------------------------------------
@@ -202,7 +236,9 @@ def test_bash_completes_commands_and_flags() -> None:
     """
     )
     environ = {**os.environ, "PATH": f"{BIN}:{os.environ['PATH']}"}
+
     ended = subprocess.run(["bash", "-c", script], capture_output=True, text=True, env=environ)
+
     commands, flags = ended.stdout.splitlines()
     assert set(commands.split()) == {"cluster-status", "cluster-info"}
     assert set(flags.split()) == {"--until-index", "--until-name"}
@@ -222,33 +258,46 @@ def test_a_bar_is_drawn_on_a_terminal_and_wiped(monkeypatch: pytest.MonkeyPatch)
     terminal = Terminal()
     monkeypatch.setattr(sys, "stderr", terminal)
     monkeypatch.setattr(output, "_REDRAW_INTERVAL_S", 0.0)
+
     with output.progress("reading", quiet=False) as advance:
         assert advance is not None
         advance(1, 4)
+
     drawn = terminal.getvalue()
     assert "reading  [#####...............]   25%   1 of 4" in drawn
-    assert drawn.endswith("\r\x1b[K")
+    assert drawn.endswith("\r\x1b[K")  # This sequence erases the line.
+
     with output.progress("reading", quiet=True) as advance:
         assert advance is None
 
 
 def test_no_bar_is_drawn_into_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "stderr", written := io.StringIO())
+    written = io.StringIO()
+    monkeypatch.setattr(sys, "stderr", written)
+
     with output.progress("reading", quiet=False) as advance:
         assert advance is None
     assert written.getvalue() == ""
 
 
-@pytest.mark.parametrize(("done", "of", "cells"), [(0, 10, 0), (10, 10, 20), (11, 10, 20), (0, 0, 20)])
-def test_a_bar_stays_within_its_ends(done: int, of: int, cells: int) -> None:
-    drawn = output.bar("x", done, of, 1.0)
+@pytest.mark.parametrize(
+    ("done", "total", "cells"),
+    [
+        pytest.param(0, 10, 0, id="empty"),
+        pytest.param(10, 10, 20, id="full"),
+        pytest.param(11, 10, 20, id="more than the total"),
+        pytest.param(0, 0, 20, id="total of zero"),
+    ],
+)
+def test_a_bar_stays_within_its_ends(done: int, total: int, cells: int) -> None:
+    drawn = output.bar("x", done, total, 1.0)
     assert drawn.count("#") == cells
     assert drawn.count(".") >= 20 - cells
 
 
 def test_the_bar_of_a_busy_day_fits_a_line_with_its_time_left() -> None:
     drawn = output.bar("finding the writers", 40_000_000, 80_000_000, 600.0)
-    assert len(drawn) < 80
+    assert len(drawn) < 80  # The columns of a terminal.
     assert "#." in drawn
     assert "10 min" in drawn
 
@@ -260,14 +309,18 @@ def test_a_bar_of_unknown_length_is_a_number() -> None:
 @pytest.mark.integration
 def test_verify_checksums_reports_progress(server: Server, archived: Path) -> None:
     progress: list[tuple[int, int]] = []
-    verify_directory(RealDisk(), str(server.data), lambda done, of: progress.append((done, of)))
+
+    verify_directory(RealDisk(), str(server.data), lambda done, total: progress.append((done, total)))
+
     assert progress == sorted(progress)
-    assert progress[-1][0] > 0
-    assert {of for _, of in progress} == {progress[0][1]} != {0}
+    last_done, last_total = progress[-1]
+    assert last_done > 0
+    assert last_total != 0
+    assert {total for _, total in progress} == {last_total}
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("words", "code"), [((), 2), (("token-create", "x", "read"), 0)])
+@pytest.mark.parametrize(("words", "code"), [((), BadInput.exit_code), (("token-create", "x", "read"), 0)])
 def test_no_class_of_a_newer_click_is_needed(words, code):
     """Click 8.1 has no NoArgsIsHelpError, and every command crashed on its way out."""
     program = (
@@ -275,5 +328,7 @@ def test_no_class_of_a_newer_click_is_needed(words, code):
         "from neumann.cli.admin import main; main()"
     )
     done = subprocess.run([sys.executable, "-c", program, *words], capture_output=True, text=True)
-    assert (done.returncode, "Traceback" in done.stderr) == (code, False)
+
+    assert done.returncode == code
+    assert "Traceback" not in done.stderr
     assert done.stdout

@@ -1,4 +1,8 @@
-"""`inspect` prints each kind of file, and reports what is wrong with a corrupt one."""
+"""`inspect` prints each kind of file, and reports what is wrong with a corrupt one.
+
+`admin(*words)` runs `neumann-admin`. The sample files come from the corruption campaign: `make` runs a node
+and leaves its files, and `kinds` picks one path for each name in `KINDS`.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from neumann.format import journal
+from neumann.errors import Corrupt
+from neumann.format import journal, record, table
 from tests.campaigns.corruption.directory import ARCHIVE, ROOT, kinds, load, make
 from tests.campaigns.corruption.every import KINDS
 from tests.format.examples import JOURNAL
 from tests.support.cli import Admin
 
+SEGMENT_HEADER_BYTES = 64
+
+# The kind that `inspect` reports for each sample file.
 REPORTED_AS = {
     "sealed segment": "segment",
     "sealed segment above the manifest": "segment",
@@ -34,7 +42,7 @@ REPORTED_AS = {
 
 @pytest.fixture(scope="module")
 def paths(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """One file of each kind."""
+    """The path of one file of each kind."""
     root = tmp_path_factory.mktemp("stopped")
     asyncio.run(make(root))
     return {
@@ -48,7 +56,8 @@ def paths(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
 def test_a_file_of_each_kind(admin: Admin, paths: dict[str, Path], kind: str) -> None:
     for words in ((), ("--entries",)):
         ended = admin("inspect", paths[kind], *words, "--format", "json")
-        assert (ended.code, ended.json["kind"]) == (0, REPORTED_AS[kind])
+        assert ended.code == 0
+        assert ended.json["kind"] == REPORTED_AS[kind]
         assert len(admin("inspect", paths[kind], *words).out.splitlines()) > 2
 
 
@@ -60,27 +69,31 @@ def test_a_corrupt_file_of_each_kind(
     """Bug: a file with corrupt first bytes was "no file of neumann"."""
     copy = tmp_path / paths[kind].name
     data = bytearray(paths[kind].read_bytes())
-    data[offset] ^= 16
+    data[offset] ^= 0b10000
     copy.write_bytes(data)
+
     ended = admin("inspect", copy, "--entries")
-    if REPORTED_AS[kind] == "table" and offset < 8:
+
+    if REPORTED_AS[kind] == "table" and offset < table.HEADER_BYTES:
         assert ended.code == 0, "the rows are read by the footer; verify-checksums finds it"
         return
-    assert ended.code == 5
+    assert ended.code == Corrupt.exit_code
     assert str(copy) in ended.err
 
 
 def test_inspect_lists_each_slot(admin: Admin, paths: dict[str, Path], tmp_path: Path) -> None:
     copy = tmp_path / "vote"
     data = bytearray(paths["vote"].read_bytes())
-    data[4096 + 100] = 1
+    data[record.SLOT_BYTES + 100] = 1  # Corrupt the second of the file's two slots.
     copy.write_bytes(data)
+
     ended = admin("inspect", copy, "--format", "json")
-    assert ended.code == 5
+
+    assert ended.code == Corrupt.exit_code
     assert ended.json["term"] >= 1
     good, bad = ended.json["items"]
     assert good["sequence"] > 1
-    assert (bad["slot"], bad["offset"]) == (1, 4096)
+    assert (bad["slot"], bad["offset"]) == (1, record.SLOT_BYTES)
 
 
 def test_blocks_of_a_table(admin: Admin, paths: dict[str, Path]) -> None:
@@ -92,9 +105,10 @@ def test_a_misplaced_segment(admin: Admin, paths: dict[str, Path], tmp_path: Pat
     """Each frame is sound, but the header names another predecessor than the first frame."""
     first = paths["sealed segment"].read_bytes()
     other = paths["sealed segment above the manifest"].read_bytes()
-    (tmp_path / "mixed").write_bytes(first[:64] + other[64:])
+    (tmp_path / "mixed").write_bytes(first[:SEGMENT_HEADER_BYTES] + other[SEGMENT_HEADER_BYTES:])
+
     ended = admin("inspect", tmp_path / "mixed")
-    assert ended.code == 5
+    assert ended.code == Corrupt.exit_code
     assert "does not continue" in ended.err
 
 

@@ -1,4 +1,4 @@
-"""The numbers in /metrics and stats, compared with the node's files."""
+"""The numbers in /metrics and `neumann-admin stats` agree with the node's files and its recent events."""
 
 from __future__ import annotations
 
@@ -15,17 +15,18 @@ from tests.support.polling import wait_until
 pytestmark = pytest.mark.integration
 
 MINUTE_NS = 60_000_000_000
+VALUE_BYTES = 100_000
 
 
 def metric(server: Server, name: str) -> float:
+    """Return the current value of the metric `neumann_<name>`."""
     with urllib.request.urlopen(f"{server.admin_url}/metrics", timeout=5) as response:
-        [line] = [
-            line for line in response.read().decode().splitlines() if line.startswith(f"neumann_{name} ")
-        ]
+        lines = response.read().decode().splitlines()
+    [line] = [line for line in lines if line.startswith(f"neumann_{name} ")]
     return float(line.split()[1])
 
 
-def size(directory: Path, pattern: str) -> int:
+def bytes_of(directory: Path, pattern: str) -> int:
     return sum(path.stat().st_size for path in directory.glob(pattern))
 
 
@@ -37,33 +38,51 @@ def test_sizes_match_the_disk_and_the_snapshot_survives_a_restart(
     server = Server(tmp_path)
     environ = {"NEUMANN_ADMIN": server.admin_url}
     with server.running("--bootstrap"):
+        value = f'"{"x" * VALUE_BYTES}"'  # It compresses well in a table file.
         for number in range(3):
-            assert run_admin(("put", "t", f"k{number}", f'"{"x" * 100_000}"'), environ, monkeypatch).code == 0
+            assert run_admin(("put", "t", f"k{number}", value), environ, monkeypatch).code == 0
         snapshot = run_admin(("snapshot", "--format", "json"), environ, monkeypatch).json
-        wal, store = server.data / "raft/wal", server.data / "store"
+        wal = server.data / "raft/wal"
+        store = server.data / "store"
+
+        # Check the numbers before and after a restart.
         for _ in range(2):
-            assert metric(server, "store_bytes") == size(store, "*.table") < 100_000
-            wait_until(
-                lambda: metric(server, "wal_bytes") == size(wal, "*.wal")
-            )  # its first entry is being written
-            assert size(wal, "*.wal") > 300_000
+            assert metric(server, "store_bytes") == bytes_of(store, "*.table")
+            assert bytes_of(store, "*.table") < VALUE_BYTES
+
+            # The node may still be writing its first entry.
+            wait_until(lambda: metric(server, "wal_bytes") == bytes_of(wal, "*.wal"))
+            assert bytes_of(wal, "*.wal") > 3 * VALUE_BYTES
+
             stats = run_admin(("stats", "--format", "json"), environ, monkeypatch).json
-            assert (stats["store_bytes"], stats["wal_bytes"]) == (size(store, "*.table"), size(wal, "*.wal"))
-            before = metric(server, "snapshot_last_success_timestamp_seconds")
+            assert stats["store_bytes"] == bytes_of(store, "*.table")
+            assert stats["wal_bytes"] == bytes_of(wal, "*.wal")
+
+            snapshot_time_before = metric(server, "snapshot_last_success_timestamp_seconds")
             assert metric(server, "snapshot_last_index") == snapshot["index"]
             server.stop()
             server.start()
-        after = metric(server, "snapshot_last_success_timestamp_seconds")
-        assert abs(after - before) < 60
+
+        snapshot_time_after = metric(server, "snapshot_last_success_timestamp_seconds")
+        assert abs(snapshot_time_after - snapshot_time_before) < 60
 
 
 def test_a_conflict_of_timelines_ends() -> None:
     """Bug: after one message from an old timeline the gauge stayed at 1 until the process ended."""
     metrics = Metrics()
-    assert node_gauges(metrics, True, "", 5)["timeline_conflict"] == 0
-    metrics.reject_peer("storage", 5)
-    assert node_gauges(metrics, True, "", 6)["timeline_conflict"] == 0
-    metrics.reject_peer("timeline", 5)
-    assert node_gauges(metrics, True, "", 4 + MINUTE_NS)["timeline_conflict"] == 1
-    assert node_gauges(metrics, True, "", 5 + MINUTE_NS)["timeline_conflict"] == 0
+    rejected_ns = 5
+
+    def conflict_gauge(now_ns: int) -> object:
+        return node_gauges(metrics, serves=True, reason="", now_ns=now_ns)["timeline_conflict"]
+
+    assert conflict_gauge(rejected_ns) == 0
+
+    # A rejection for another reason does not count.
+    metrics.reject_peer("storage", rejected_ns)
+    assert conflict_gauge(rejected_ns + 1) == 0
+
+    # One for the timeline counts for exactly a minute.
+    metrics.reject_peer("timeline", rejected_ns)
+    assert conflict_gauge(rejected_ns + MINUTE_NS - 1) == 1
+    assert conflict_gauge(rejected_ns + MINUTE_NS) == 0
     assert metrics.rejected_peers == {"storage": 1, "timeline": 1}

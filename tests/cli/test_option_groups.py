@@ -12,14 +12,17 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize(
-    ("name", "first"),
+    ("name", "first_option"),
     [("restore", "--until"), ("wal-replay", "--until"), ("revert", "--writer"), ("history", "--writer")],
 )
-def test_the_usual_option_comes_first_and_each_is_listed_once(name, first):
+def test_the_usual_option_comes_first_and_each_is_listed_once(name, first_option):
     text = CliRunner().invoke(group, [name, "--help"], catch_exceptions=False).output
+
     _, *sections = re.split(r"(?m)^\w.*:$", text)
     groups = [re.findall(r"(?m)^  (?!--help)(--[\w-]+)", section) for section in sections]
-    declared = [one.opts[0] for one in group.commands[name].params if isinstance(one, click.Option)]
-    assert sorted(option for options in groups for option in options) == sorted(declared)
-    assert groups[0][0] == first
-    assert max(map(len, groups)) <= 10
+    declared = [param.opts[0] for param in group.commands[name].params if isinstance(param, click.Option)]
+
+    listed = [option for options in groups for option in options]
+    assert sorted(listed) == sorted(declared)
+    assert groups[0][0] == first_option
+    assert max(map(len, groups)) <= 10, "a group has too many options"

@@ -1,4 +1,8 @@
-"""The error for a newcomer's mistake names what was meant, in the commands and in Python."""
+"""The error for a newcomer's mistake names what was probably meant, in the commands and in Python.
+
+`admin(*words)` runs `neumann-admin` without a server, and returns the exit `code`, the standard output `out`
+and the standard error `err`. An error's `remedy` is its advice on what to do next.
+"""
 
 import json
 import os
@@ -37,6 +41,8 @@ def test_the_wrong_port_names_the_other_one(tmp_path, monkeypatch, has_tls):
         cluster.start("--bootstrap")
         node = cluster["n1"]
         scheme, _, http_address = node.admin_url.partition("://")
+
+        # A Python client connects to the HTTP port.
         with (
             pytest.raises(Unavailable) as caught,
             neumann.sync.connect(http_address, timeout_s=2, **node.access),
@@ -44,6 +50,8 @@ def test_the_wrong_port_names_the_other_one(tmp_path, monkeypatch, has_tls):
             pass
         assert "[node] listen" in caught.value.remedy
         assert "ca_file" not in str(caught.value)
+
+        # The commands connect to the port for Python clients.
         options = "--admin", f"{scheme}://{node.address}", "--format", "json"
         for words in (["status"], ["put", "t", "k", "1"], ["watch", "t"]):
             error = run_admin([*words, *options], node.environ, monkeypatch).error
@@ -74,7 +82,8 @@ def test_the_wrong_port_names_the_other_one(tmp_path, monkeypatch, has_tls):
 )
 def test_a_wrong_command_or_option(admin, line, meant):
     ended = admin(*line.split(), "--format", "json")
-    assert (ended.code, ended.error["remedy"]) == (BadInput.exit_code, f"did you mean {meant}?")
+    assert ended.code == BadInput.exit_code
+    assert ended.error["remedy"] == f"did you mean {meant}?"
 
 
 @pytest.mark.parametrize(
@@ -105,11 +114,13 @@ def test_help_lists_the_own_options_first(admin, name):
         _description, sections = re.split(r"\n\w.*:\n", admin(command, "--help").out, maxsplit=1)
         return re.findall(r"^  (?:-\w, )?(--[\w-]+)", sections, re.MULTILINE)
 
-    listed, common = options(name), options("completion")
+    listed = options(name)
+    common = options("completion")  # This command has only the common options.
+
     assert len(listed) == len(set(listed))
     is_common = [option in common for option in listed if option != "--data-dir"]
     assert any(is_common)
-    assert is_common == sorted(is_common)
+    assert is_common == sorted(is_common), "a common option comes before one of the command's own"
 
 
 @pytest.mark.parametrize(
@@ -132,6 +143,7 @@ def test_a_key_in_seconds_takes_a_duration():
     text = '[node]\nid = "n1"\n[wal]\narchive_timeout = "90s"'
     config = load(text, environ={"NEUMANN_SNAPSHOT__INTERVAL_S": "2h"})
     assert (config.wal.archive_timeout, config.snapshot.interval_s) == (90, 7200)
+
     assert from_names("n1", {"query_timeout_s": "1.5m"}, "test").limits.query_timeout_s == 90
     with pytest.raises(ConfigError):  # The key's minimum still applies.
         from_names("n1", {"query_timeout_s": "5ms"}, "test")
@@ -145,23 +157,29 @@ def test_a_ratio_takes_no_duration():
 
 def test_a_plain_with_names_both_alternatives_and_creates_nothing(tmp_path):
     data = tmp_path / "data"
+
     for store in (neumann.open(data), neumann.open(data, shared=True), neumann.connect("127.0.0.1:1")):
         with pytest.raises(TypeError, match=r"async with.*neumann\.sync"), store:
             pass
     assert not data.exists()
 
 
-@pytest.mark.parametrize("kind", [neumann.Row, TypedRow, FoundRow])
-def test_a_row_names_its_value_and_stays_a_tuple(kind):
+@pytest.mark.parametrize("row_class", [neumann.Row, TypedRow, FoundRow])
+def test_a_row_names_its_value_and_stays_a_tuple(row_class):
     fields = "t", "k", {"a": 1}, 7, 9
-    row = kind(*fields)
+    row = row_class(*fields)
+
     with pytest.raises(TypeError, match=r"row\.value"):
         row["a"]
     with pytest.raises(TypeError, match=r"row\.revision"):
         row["revision"]
     with pytest.raises(IndexError):
         row[5]
-    assert (row[2], row[-1], row[:2], row) == ({"a": 1}, 9, ("t", "k"), fields)
+
+    assert row == fields
+    assert row[2] == {"a": 1}
+    assert row[-1] == 9
+    assert row[:2] == ("t", "k")
     assert pickle.loads(pickle.dumps(row)) == row
 
 
@@ -176,11 +194,13 @@ def test_a_row_names_its_value_and_stays_a_tuple(kind):
 )
 def test_a_name_in_place_of_a_time_leads_to_the_right_form(admin, tmp_path, until, hint):
     ended = admin("restore", "--repo", tmp_path, "--data-dir", tmp_path / "data", "--until", until)
+
     assert ended.code == BadInput.exit_code
     assert hint in ended.err
     assert "latest" in ended.err
 
 
+# By default, Python converts at most 4300 digits to an integer.
 @pytest.mark.parametrize(
     ("command", "target", "error"),
     [
@@ -199,10 +219,14 @@ def test_a_target_with_more_digits_than_python_converts_is_refused(admin, log, c
 
 def test_the_help_of_the_server_has_its_ports_an_example_and_valid_variables():
     text = parser().format_help()
+
+    # The variables in the help form a valid configuration, whose default ports the help names.
     config = load("", environ=dict(re.findall(r"(NEUMANN_\w+)=([\w/]+)", text)))
     assert config.backup.protect
     assert config.node.listen in text
     assert config.node.admin_listen in text
+
+    # The example is a valid command line.
     (example,) = re.findall(r"^  neumann (.*)", text, re.MULTILINE)
     assert parser().parse_args(example.split()).bootstrap
 
@@ -224,6 +248,8 @@ def test_a_first_snapshot_and_backup(tmp_path):
     with Cluster(tmp_path, ids=("n1",)) as cluster:
         cluster.start("--bootstrap")
         node = cluster["n1"]
+
+        # A wrong method or path gets 405 (Method Not Allowed), with the right request as its remedy.
         refused = node.request("GET", "/admin/snapshot")
         assert refused.status == 405
         assert "POST" in refused.body["remedy"]
@@ -231,6 +257,7 @@ def test_a_first_snapshot_and_backup(tmp_path):
         assert refused.status == 405
         assert "PUT /kv/TABLE/KEY" in refused.body["remedy"]
 
+        # Counts of one are in the singular.
         node.must_request("PUT", "/kv/t/k", 1)
         (tmp_path / "repo").mkdir()
         for command in ("backup", "verify"):
@@ -253,9 +280,12 @@ def test_mkdir_is_advised_only_for_a_repository_that_may_be_new(
     admin, tmp_path, monkeypatch, line, is_advised
 ):
     monkeypatch.chdir(tmp_path)
+    # `mnt` is empty, like a mount point without its mount. `link` points into it.
     os.mkdir("mnt")
     os.symlink("mnt/new", "link")
+
     ended = admin(*line.split(), "--admin", "127.0.0.1:1", "--format", "json")
+
     assert ended.code
     assert ("mkdir " in ended.error["remedy"]) == is_advised
     assert sorted(path.name for path in tmp_path.rglob("*")) == ["link", "mnt"]
@@ -263,6 +293,7 @@ def test_mkdir_is_advised_only_for_a_repository_that_may_be_new(
 
 def test_the_remedy_of_a_first_backup_works(tmp_path):
     repository = tmp_path / "my backups"
+
     with neumann.sync.open(tmp_path / "data") as db:
         with pytest.raises(NotFound) as refused:
             db.backup(repository)
@@ -272,16 +303,16 @@ def test_the_remedy_of_a_first_backup_works(tmp_path):
 
 @pytest.mark.integration
 def test_put_says_that_it_reads_the_terminal():
-    ours, theirs = pty.openpty()
+    keyboard, terminal = pty.openpty()
     command = [BIN / "neumann-admin", "put", "foo", "bar", "--admin", "127.0.0.1:1"]
-    with subprocess.Popen(command, stdin=theirs, stderr=subprocess.PIPE) as process:
+    with subprocess.Popen(command, stdin=terminal, stderr=subprocess.PIPE) as process:
         try:
             assert select.select([process.stderr], [], [], 60)[0]
             assert b"Ctrl-D" in process.stderr.readline()
         finally:
             process.kill()
-            os.close(ours)
-            os.close(theirs)
+            os.close(keyboard)
+            os.close(terminal)
 
 
 def test_a_drill_without_disk_space_names_tmpdir(admin, tmp_path, monkeypatch):
@@ -290,7 +321,9 @@ def test_a_drill_without_disk_space_names_tmpdir(admin, tmp_path, monkeypatch):
     with neumann.sync.open(tmp_path / "data") as db:
         db.backup(tmp_path / "repo")
     monkeypatch.setattr("neumann.env.disk.RealDisk.free_bytes", lambda disk, path: 1024)
+
     remedy = admin("drill", "--repo", tmp_path / "repo", "--format", "json").error["remedy"]
+
     assert "TMPDIR" in remedy
     assert "--to" not in remedy
     assert "aside-delete" not in remedy
@@ -311,6 +344,7 @@ def first_backups(tmp_path_factory):
 
 @pytest.fixture
 def newcomer(integration, admin, first_backups, monkeypatch):
+    """`newcomer(line)` runs a command line in the directory of `first_backups`, with `data` and `repo`."""
     monkeypatch.chdir(first_backups)
     return lambda line: admin(*line.split())
 
@@ -341,7 +375,9 @@ def newcomer(integration, admin, first_backups, monkeypatch):
 )
 def test_a_first_mistake_gets_the_advice_that_ends_it(newcomer, line, error, advice):
     ended = newcomer(line)
-    assert ended.code == error.exit_code and re.search(advice, ended.err), ended.err
+
+    assert ended.code == error.exit_code, ended.err
+    assert re.search(advice, ended.err), ended.err
 
 
 @pytest.mark.integration
@@ -353,9 +389,11 @@ def test_a_lost_log_is_not_taken_for_one_that_was_never_archived(admin, tmp_path
             db.wait_protected()
             db.backup(repo, name=name)
     shutil.rmtree(repo / "wal")
+
     for line in ("diff --from monday", "history --from monday", "history", "history t k"):
         ended = admin(*line.split(), "--to", "tuesday", "--repo", repo)
-        assert ended.code != 0 and "protect" not in ended.err, ended.err
+        assert ended.code != 0, ended.err
+        assert "protect" not in ended.err, ended.err
         assert "name the repository that has the log, or restore the missing files" in ended.err
 
 
@@ -368,6 +406,7 @@ def test_the_advised_commands_need_neither_a_node_nor_a_log(newcomer, line):
 
 def test_the_first_listing_says_once_why_nothing_expires(newcomer):
     listing = json.loads(newcomer("backup-list --repo repo --format json").out)
+
     reason = listing["expire"]["held"]
     assert [backup["why"] for backup in listing["backups"]] == [reason, reason]
     assert newcomer("backup-list --repo repo").out.count(reason) == 1
@@ -376,5 +415,6 @@ def test_the_first_listing_says_once_why_nothing_expires(newcomer):
 def test_a_restore_of_one_row_and_one_entry_uses_the_singular(admin, log, tmp_path):
     index = log.write(0, neumann.Put("t", "k", 1))
     options = "--repo", log.repo().location, "--to", tmp_path / "restored", "--until-index"
+
     assert "batch of 1 row," in admin("restore", *options, index, "--dry-run").out
     assert "for 1 entry\n" in admin("restore", *options, 1).out

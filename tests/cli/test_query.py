@@ -1,4 +1,8 @@
-"""The command query: at a running server, on its directory, and on a snapshot of a stopped one."""
+"""`neumann-admin query` runs SQL at a running server, on its data directory, or on a copy of a snapshot.
+
+`online(*words)` runs the program against the server `cities`, and `admin(*words)` without a server. Both
+return the exit `code`, the standard output `out` and the standard error `err`.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from neumann.errors import BadInput, NotFound, TooLarge
 from neumann.format import names
 from tests.support.cli import Admin, Server, run_admin
 
@@ -39,13 +44,16 @@ def online(cities: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
 @pytest.mark.integration
 def test_a_count(online: Admin) -> None:
     ended = online("query", "SELECT COUNT(*) FROM cities")
-    assert (ended.code, ended.out) == (0, "COUNT(*)\n       3\n")
+
+    assert ended.code == 0
+    assert ended.out == "COUNT(*)\n       3\n"
     assert ended.err.startswith("1 row at index ")
     assert online("query", "SELECT COUNT(*) FROM cities", "--quiet", "--stale").err == ""
 
 
 def test_a_table_for_people(online: Admin) -> None:
     ended = online("query", "SELECT population, name, x'ff' AS b FROM cities ORDER BY key")
+
     assert ended.out.splitlines() == [
         "population  name               b",
         "   3426354  Berlin             base64:/w==",
@@ -55,49 +63,58 @@ def test_a_table_for_people(online: Admin) -> None:
 
 
 def test_json(online: Admin) -> None:
-    ended = online("query", "SELECT key, population FROM cities WHERE key = 'ulm'", "--format", "json").json
-    assert (ended["columns"], ended["rows"]) == (["key", "population"], [["ulm", 120_451]])
-    assert ended["index"] > 2
+    result = online("query", "SELECT key, population FROM cities WHERE key = 'ulm'", "--format", "json").json
+    assert (result["columns"], result["rows"]) == (["key", "population"], [["ulm", 120_451]])
+    assert result["index"] > 2
 
 
 def test_refusals(online: Admin) -> None:
     ended = online("query", "SELECT COUNT(*) FROM ...")
-    assert (ended.code, ended.out) == (2, "")
+    assert ended.code == BadInput.exit_code
+    assert ended.out == ""
     assert "write a table's name in place of ...; tables here: cities\n" in ended.err
     assert ended.err.count("\n") == 1
-    assert online("query", "SELECT key FROM cities", "--rows-max", "2").code == 2
-    assert online("query", "SELECT 1", "--data-dir", "/x", "--snapshot", "/y").code == 2
-    assert online("query", "SELECT 1", "--stale", "--snapshot", "/y").code == 2
-    assert online("query", "SELECT 1", "--snapshot", "/nowhere").code == 10
-    assert online("query", "SELECT 1", "--data-dir", "/nowhere").code == 10
+
+    assert online("query", "SELECT key FROM cities", "--rows-max", "2").code == BadInput.exit_code
+    assert online("query", "SELECT 1", "--data-dir", "/x", "--snapshot", "/y").code == BadInput.exit_code
+    assert online("query", "SELECT 1", "--stale", "--snapshot", "/y").code == BadInput.exit_code
+    assert online("query", "SELECT 1", "--snapshot", "/nowhere").code == NotFound.exit_code
+    assert online("query", "SELECT 1", "--data-dir", "/nowhere").code == NotFound.exit_code
 
 
 def test_a_hidden_field_is_pointed_out(online, admin, cities):
+    """The built-in column `time` hides a field of that name, which is then available as `_time`."""
     sql = "SELECT key FROM cities WHERE time = 'CET'"
     for run, words in ((online, ()), (admin, ("--data-dir", cities.data))):
         ended = run("query", sql, "--quiet", *words)
         assert ended.code == 0
         assert "_time" in ended.err
         assert len(run("query", sql, "--format=json", *words).json["warnings"]) == 1
+
     ended = online("query", sql.replace("time", "_time"), "--quiet")
     assert (ended.out.split(), ended.err) == (["key", "berlin"], "")
 
 
 @pytest.mark.integration
 def test_mixed_types_are_pointed_out_once(admin, tmp_path, monkeypatch):
-    server, sql = Server(tmp_path), "SELECT key FROM posts WHERE author = 2"
+    server = Server(tmp_path)
+    sql = "SELECT key FROM posts WHERE author = 2"
     with server.running("--bootstrap"):
         environ = {"NEUMANN_ADMIN": server.admin_url}
         for key, author in (("a", 2), ("b", "2")):
             run_admin(("put", "posts", key, json.dumps({"author": author})), environ, monkeypatch)
-        online = run_admin(("query", sql), environ, monkeypatch)
-    for ended in (online, admin("query", sql, "--data-dir", server.data)):
-        assert (ended.code, ended.out.split(), ended.err.count("CAST")) == (0, ["key", "a"], 1)
+        from_server = run_admin(("query", sql), environ, monkeypatch)
+
+    for ended in (from_server, admin("query", sql, "--data-dir", server.data)):
+        assert ended.code == 0
+        assert ended.out.split() == ["key", "a"]
+        assert ended.err.count("CAST") == 1
 
 
 def test_files_beside_a_running_server_hold_its_newest_snapshot(admin: Admin, cities: Server) -> None:
     ended = admin("query", "SELECT COUNT(*) FROM cities", "--data-dir", cities.data)
-    assert (ended.code, ended.out) == (0, "COUNT(*)\n       2\n")
+    assert ended.code == 0
+    assert ended.out == "COUNT(*)\n       2\n"
     assert "later writes are not included" in ended.err
 
 
@@ -107,22 +124,27 @@ def test_a_snapshot_in_any_directory(admin: Admin, cities: Server, tmp_path: Pat
     copy.mkdir()
     for path in newest.iterdir():
         (copy / path.name).write_bytes(path.read_bytes())
+
+    # --snapshot reads the copy.
     ended = admin(
         "query", "SELECT name FROM cities WHERE key = 'berlin'", "--snapshot", copy, "--format=json"
     )
     assert ended.json == {"columns": ["name"], "rows": [["Berlin"]], "index": int(newest.name.split("-")[0])}
+
+    # --data-dir reads a directory that has nothing but those files.
     only_copies = tmp_path / "restored"
     (only_copies / "raft").mkdir(parents=True)
     copy.rename(only_copies / "raft/snapshots")
-    assert admin("query", "SELECT COUNT(*) FROM cities", "--data-dir", only_copies).out.split() == [
-        "COUNT(*)",
-        "2",
-    ]
+    counted = admin("query", "SELECT COUNT(*) FROM cities", "--data-dir", only_copies)
+    assert counted.out.split() == ["COUNT(*)", "2"]
 
 
 @pytest.mark.integration
 def test_time_is_bounded_on_files_too(admin: Admin, cities: Server) -> None:
     endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
+
     ended = admin("query", endless, "--data-dir", cities.data, "--timeout", "0.1", "--format", "json")
-    assert (ended.code, ended.error["code"]) == (2, "too_large")
+
+    assert ended.code == TooLarge.exit_code
+    assert ended.error["code"] == "too_large"
     assert "0.1 s" in ended.error["error"]

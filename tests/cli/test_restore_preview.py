@@ -1,4 +1,10 @@
-"""Bug: `restore --dry-run` promised success although the real run was refused."""
+"""`restore --dry-run` predicts what the real restore will do, and prints a command that does it.
+
+Bug: it promised success although the real run was refused.
+
+`admin(*words)` runs `neumann-admin`. `--data-dir` restores in place of a node's state, and `--to` restores
+into a new directory.
+"""
 
 import os
 import re
@@ -19,6 +25,7 @@ from tests.support.programs import require
 
 @pytest.fixture(scope="module")
 def stores(tmp_path_factory):
+    """A directory with the store `data`, its backup in `repo`, the store `other`, and `documents`."""
     root = tmp_path_factory.mktemp("stores")
     for name in ("repo", "documents"):
         (root / name).mkdir()
@@ -31,6 +38,7 @@ def stores(tmp_path_factory):
 
 @pytest.fixture
 def restore(admin, stores, tmp_path, monkeypatch):
+    """`restore(options)` restores `repo` to `latest`. Relative paths are in a copy of `stores`."""
     monkeypatch.chdir(shutil.copytree(stores, tmp_path / "stores"))
     return lambda line: admin(*f"restore --repo repo --until latest {line}".split())
 
@@ -38,20 +46,25 @@ def restore(admin, stores, tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     "options",
     [
-        "",
-        "--data-dir new",
-        "--to documents",
-        "--to data",
-        "--data-dir documents --node-id n1",
-        "--data-dir other",
-        "--data-dir data --if-log-end 1",
+        pytest.param("", id="no destination"),
+        pytest.param("--data-dir new", id="new directory without a node id"),
+        pytest.param("--to documents", id="--to a directory with foreign files"),
+        pytest.param("--to data", id="--to an existing store"),
+        pytest.param("--data-dir documents --node-id n1", id="data directory with foreign files"),
+        pytest.param("--data-dir other", id="store of another cluster"),
+        pytest.param("--data-dir data --if-log-end 1", id="log ends elsewhere"),
     ],
 )
 def test_a_dry_run_names_the_refusal_and_changes_nothing(restore, tmp_path, options):
     before = files(tmp_path), sorted(tmp_path.rglob("*"))
-    text, preview = restore(f"{options} --dry-run"), restore(f"{options} --dry-run --format json")
+
+    text = restore(f"{options} --dry-run")
+    preview = restore(f"{options} --dry-run --format json")
+
     assert text.code == preview.code == 0
     assert (files(tmp_path), sorted(tmp_path.rglob("*"))) == before
+
+    # The real restore is refused with the predicted error.
     refusal = preview.json["refusal"]
     assert refusal["code"] == restore(f"{options} --format json").error["code"]
     assert refusal["remedy"] in text.out.splitlines()[-1]
@@ -63,6 +76,7 @@ def test_a_restore_can_be_repeated_until_its_result_is_damaged(restore, option, 
     for _ in range(2):
         assert restore(f"{line} --dry-run").json["refusal"] is None
         assert restore(line).code == 0
+
     os.unlink(f"{directory}/raft/vote")
     assert restore(f"{line} --dry-run").json["refusal"]["code"] == restore(line).error["code"]
 
@@ -73,8 +87,10 @@ def test_a_directory_that_cannot_be_created(stores, tmp_path):
     command = [BIN / "neumann-admin", "restore", "--repo", stores / "repo", "--until", "latest"]
     command += ["--to", tmp_path / "closed/new", "--format", "json"]
     if os.geteuid() == 0:
+        # Without this capability, root obeys the mode of the directory too.
         require("setpriv")
         command = ["setpriv", "--bounding-set=-dac_override", "--inh-caps=-dac_override", *command]
+
     assert run([*command, "--dry-run"]).json["refusal"]
     assert run(command).code
 
@@ -82,6 +98,7 @@ def test_a_directory_that_cannot_be_created(stores, tmp_path):
 def test_python_has_the_refusal_in_its_notes(stores):
     repository = neumann.Repository(stores / "repo")
     preview = repository.restore(stores / "other", until="latest", dry_run=True)
+
     with pytest.raises(neumann.errors.WrongHistory) as refused:
         repository.restore(stores / "other", until="latest")
     assert str(refused.value) in preview.notes[-1]
@@ -95,6 +112,8 @@ def test_a_second_rollback_to_one_point_is_not_promised(restore, option, directo
     line = f"{option} {directory} --node-id embedded"
     assert restore(line).code == 0
     assert restore(f"{line} --dry-run").out.endswith("will reach this point\n")
+
+    # The application writes after the restore.
     with neumann.sync.open(directory) as db:
         db.put("t", "a", "bad")
 
@@ -114,11 +133,14 @@ def test_a_second_rollback_to_one_point_is_not_promised(restore, option, directo
 @pytest.mark.parametrize("target", [["latest"], ["--until", "1 minute ago"]])
 def test_the_printed_command_fixes_a_target_that_moves(admin, tmp_path, monkeypatch, target):
     write_aged(tmp_path / "my repo", segments=6, per_backup=3)
+
     words = "restore", *target, "--repo", tmp_path / "my repo", "--to", tmp_path / "new", "--dry-run"
     with monkeypatch.context() as earlier:
         earlier.setattr("time.time_ns", lambda: time_of(2))
-        text, preview = admin(*words).out, admin(*words, "--format", "json").json
+        text = admin(*words).out
+        preview = admin(*words, "--format", "json").json
 
+    # Later, run step 1 of the printed instructions.
     [command] = map(shlex.split, re.findall(r"1\. neumann-admin (.*)", text))
     restored = admin(*command, "--format", "json").json["restored"]
 
@@ -149,6 +171,7 @@ def test_the_printed_command_works_once_the_application_is_stopped(admin, tmp_pa
         db.put("t", "a", 1)
         preview = admin("restore", "--data-dir", "data", "--until-name", "empty", "--dry-run").out
 
+    # Step 2 of the printed instructions is the restore.
     [command] = map(shlex.split, re.findall(r"2\. neumann-admin (.*)", preview))
 
     assert admin(*command, "--format", "json").json["restored"]["rows"] == 0
@@ -161,12 +184,14 @@ def test_the_printed_command_names_the_timeline_that_was_serving(admin, tmp_path
     with server.running("--bootstrap"):
         server.must_request("PUT", "/kv/t/a", 1)
         assert admin("restore-point", "good", "--config", server.config).code == 0
+
         # A rehearsal leaves a higher timeline in the archive, which lacks that restore point.
         assert admin(*source, "--until-index", 1, "--to", tmp_path / "rehearsal").code == 0
         rehearsal = load_newest(RealDisk(), f"{tmp_path}/rehearsal/store").history
         (server.archive / names.history_name(rehearsal.timeline)).write_bytes(history.encode(rehearsal))
         preview = admin(*source, "--config", server.config, "--until-name", "good", "--dry-run").out
 
+    # Step 2 of the printed instructions is the restore.
     [command] = map(shlex.split, re.findall(r"2\. neumann-admin (.*)", preview))
 
     assert "--timeline" in command

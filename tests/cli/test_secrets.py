@@ -1,4 +1,8 @@
-"""A marker in every secret setting, and a search for it in all that a node shows or writes."""
+"""No secret appears in anything that a node or a command shows or writes.
+
+The tests put a marker into each secret, and then search all outputs and files for it. `admin(*words)` runs
+`neumann-admin`.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +13,7 @@ from dataclasses import fields
 import pytest
 
 from neumann.config import SECTIONS
+from neumann.errors import BadInput, Unavailable
 from neumann.server.admin import HANDLERS
 from neumann.server.routes import routes_of
 from tests.support.cli import Server
@@ -25,31 +30,34 @@ def test_the_marker_covers_every_secret_setting():
 
 def test_no_secret_is_shown_logged_or_stored(admin, tmp_path):
     """Bug: archive_command was in the status, the reload's log line, raft/archived and every backup."""
-    server, token = Server(tmp_path / "node"), tmp_path / "token"
+    # The secrets are a token, a private key, and a password in archive_command.
+    server = Server(tmp_path / "node")
+    token = tmp_path / "token"
     token.write_text(f"{MARKER}-token")
     assert admin("cert-create", "--dir", tmp_path, "n1=127.0.0.1").code == 0
-    key = (tmp_path / "n1.key").read_text().splitlines()[1]
+    key_line = (tmp_path / "n1.key").read_text().splitlines()[1]
     server.config.write_text(
         server.config.read_text().replace("cp %p", f"true https://user:{MARKER}-1@host; cp %p")
         + f'[security]\ntoken_file = "{token}"\ntls = "accept"\ntls_ca_file = "{tmp_path}/ca.pem"\n'
         + f'tls_cert_file = "{tmp_path}/n1.pem"\ntls_key_file = "{tmp_path}/n1.key"\n'
     )
-    shown = []
+
+    outputs = []
 
     def run(*words, code=0):
         ended = admin(*words, "--config", server.config)
         assert ended.code == code, ended
-        shown.extend(ended[1:])
+        outputs.extend([ended.out, ended.err])
 
     def get(path, bearer):
         request = urllib.request.Request(
             server.admin_url + path, headers={"Authorization": f"Bearer {bearer}"}
         )
         try:
-            shown.append(urllib.request.urlopen(request, timeout=20).read().decode())
+            outputs.append(urllib.request.urlopen(request, timeout=20).read().decode())
         except urllib.error.HTTPError as error:
             with error:
-                shown.append(error.read().decode())
+                outputs.append(error.read().decode())
 
     server.start("--bootstrap")
     try:
@@ -57,32 +65,44 @@ def test_no_secret_is_shown_logged_or_stored(admin, tmp_path):
         (tmp_path / "repo").mkdir()
         run("backup-create", "--repo", tmp_path / "repo")
         run("archive-flush")
+
+        # Let archiving fail. What the command prints lacks the first half of the marker.
         failing = f"echo {MARKER}-2 | sed s/planted-// >&2; false %p; exit 3; cp %p"
         server.config.write_text(server.config.read_text().replace("cp %p", failing))
         run("reload", "--format", "json")
         run("put", "t", "k", "2")
-        run("archive-flush", "--timeout", "2", code=8)
+        run("archive-flush", "--timeout", "2", code=Unavailable.exit_code)
+
+        # Request every page that needs no argument, and one with a wrong token.
         for route in routes_of(*HANDLERS):
             if route.method == "GET" and not route.placeholders:
                 get(route.path, token.read_text())
         get("/kv", f"{MARKER}-mistyped")
     finally:
         assert server.stop() == 0
-    server.config.write_text(server.config.read_text().replace('"true', '["true').replace('/%f"', '/%f"]'))
-    shown.extend(admin("config-check", server.config)[1:])
-    assert "must be text" in shown[-1]
 
-    assert not [text for text in shown if "xyzzy" in text or key in text]
+    # Make archive_command a list, so that config-check reports an error about it.
+    server.config.write_text(server.config.read_text().replace('"true', '["true').replace('/%f"', '/%f"]'))
+    refused = admin("config-check", server.config)
+    outputs.extend([refused.out, refused.err])
+    assert "must be text" in refused.err
+
+    assert not [text for text in outputs if "xyzzy" in text or key_line in text]
     assert "xyzzy-2" in server.log.read_text(), "the command's stderr goes to the log"
+
     written = [server.log, *server.data.rglob("*"), *(tmp_path / "repo").rglob("*")]
     contents = {path: path.read_bytes() for path in written if path.is_file()}
     assert server.data / "raft/archived" in contents
-    assert not [path for path, data in contents.items() if MARKER.encode() in data or key.encode() in data]
+    assert not [
+        path for path, data in contents.items() if MARKER.encode() in data or key_line.encode() in data
+    ]
 
 
 def test_a_malformed_token_file_is_refused_without_quoting_it(admin, tmp_path):
     """Bug: the whole output of token-create in the file gave a traceback with the token."""
     (tmp_path / "token").write_text(f"token {MARKER}\nline app read\n")
+
     ended = admin("tables", "--admin", "http://127.0.0.1:1", "--token-file", tmp_path / "token")
-    assert ended.code == 2
+
+    assert ended.code == BadInput.exit_code
     assert MARKER not in ended.err

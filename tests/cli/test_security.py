@@ -1,4 +1,7 @@
-"""What config-check says of the section [security]: what a start refuses, and what is unwise."""
+"""The checks of the section [security]: what a start refuses, and which settings get a warning.
+
+`config-check` uses `check_files` for the first, and `insecure_settings` for the second.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +23,7 @@ pytestmark = pytest.mark.integration
 
 
 def configured(listen: str = "127.0.0.1:1", admin: str = "127.0.0.1:2", **security: object) -> Config:
+    """Return a configuration with these two listen addresses, and these keys of [security]."""
     node = NodeConfig(id="n1", listen=listen, admin_listen=admin)
     return replace(Config(), node=node, security=SecurityConfig(**security))
 
@@ -28,16 +32,22 @@ def test_what_is_unwise_is_named(tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("short\n")
     token.chmod(0o644)
+
+    # `insecure` is harmless on loopback, but not on a public address.
     assert insecure_settings(configured(insecure=True)) == []
     [line] = insecure_settings(configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True))
     assert "any client that reaches port 7878 or 9090 can read, write and administer" in line
+
+    # With a token, one port is still open. The token is also readable by other users, and short.
     warnings = insecure_settings(
         configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True, token_file=str(token))
     )
     assert [line.partition(" ")[0] for line in warnings] == ["insecure", "other", "the"]
-    assert "port 7878 can" in warnings[0]
-    assert f"chmod 600 {token}" in warnings[1]
-    assert "openssl" in warnings[2]
+    open_port, readable_token, short_token = warnings
+    assert "port 7878 can" in open_port
+    assert f"chmod 600 {token}" in readable_token
+    assert "openssl" in short_token
+
     token.write_text("0123456789abcdef\n")
     token.chmod(0o600)
     assert insecure_settings(configured(token_file=str(token))) == []
@@ -46,16 +56,18 @@ def test_what_is_unwise_is_named(tmp_path: Path) -> None:
 def test_config_check_refuses_what_a_start_refuses(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="token_file"):
         check_files(configured(token_file=str(tmp_path / "missing")))
+
     missing = {key: str(tmp_path / key) for key in ("tls_cert_file", "tls_key_file", "tls_ca_file")}
     with pytest.raises(ConfigError, match=re.escape(str(tmp_path))):
         check_files(configured(tls="accept", **missing))
 
 
 def test_a_certificate_that_ends_soon_has_a_line() -> None:
-    def shown(days: float) -> str:
-        expires = (datetime.now(UTC) + timedelta(days=days)).isoformat(timespec="seconds")
+    def status_text(days_left: float) -> str:
+        expires = (datetime.now(UTC) + timedelta(days=days_left)).isoformat(timespec="seconds")
         return cluster_status_text(StatusView.from_json(leader_status() | {"certificate_expires": expires}))
 
-    assert "certificate" not in shown(31)
-    assert "the certificate chain of this node ends at 20" in shown(29)
-    assert "has ended at 20" in shown(-1)
+    # The line appears in the last 30 days. "20" is the beginning of the year.
+    assert "certificate" not in status_text(31)
+    assert "the certificate chain of this node ends at 20" in status_text(29)
+    assert "has ended at 20" in status_text(-1)

@@ -1,4 +1,9 @@
-"""status and cluster-status use the structured problems, and wait for the verdict that they print."""
+"""`status` and `cluster-status` print the leader's report faithfully, and wait for the verdict they print.
+
+The verdict is SAFE, DEGRADED or DOWN. `admin(*words)` runs `neumann-admin`. Most tests replace the node's
+reply, starting from `leader_status()`, the report of a healthy leader. `sole_node` is a real server with a
+repository, and `local_admin` runs the program with its configuration.
+"""
 
 import json
 
@@ -6,8 +11,9 @@ import pytest
 
 from neumann.cli import status
 from neumann.cli.http_client import Reply
+from neumann.errors import Unavailable
 from neumann.format.status import Problem, ProtectionStatus, StepResult, assess, down
-from tests.cli.sole_node import write
+from tests.cli.sole_node import write_and_archive
 from tests.support.cluster import Cluster
 from tests.support.histories import segment_files
 from tests.support.months import Months
@@ -16,52 +22,75 @@ from tests.support.statuses import leader_status
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.parametrize(("command", "start"), [("cluster-status", "SAFE"), ("status", "cluster:    SAFE")])
+def reply_with(monkeypatch, body):
+    """Make every GET request of a command return this JSON body."""
+    reply = Reply(200, body, {})
+    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
+
+
+@pytest.mark.parametrize(
+    ("command", "first_words"), [("cluster-status", "SAFE"), ("status", "cluster:    SAFE")]
+)
 def test_a_wait_includes_the_check_of_the_repository(
-    alone, local_admin, tmp_path, monkeypatch, command, start
+    sole_node, local_admin, tmp_path, monkeypatch, command, first_words
 ):
     """Bug: the wait ended at the leader's SAFE, and the check then printed DEGRADED."""
-    alone.start("--bootstrap")
-    write(local_admin, "a")
-    write(local_admin, "b")
-    segment = segment_files(str(alone.archive))[0]
-    held = segment.rename(tmp_path / "held")
+    sole_node.start("--bootstrap")
+    write_and_archive(local_admin, "a")
+    write_and_archive(local_admin, "b")
+
+    # While a segment is missing from the repository, the wait times out.
+    segment = segment_files(str(sole_node.archive))[0]
+    moved_segment = segment.rename(tmp_path / "held")
     expired = local_admin(command, "--wait", "0.3", "--format", "json")
     report = json.JSONDecoder().raw_decode(expired.out)[0]
-    assert (expired.code, report["verdict"]) == (8, "DEGRADED")
+    assert expired.code == Unavailable.exit_code
+    assert report["verdict"] == "DEGRADED"
     assert [problem["step"] for problem in report["problems"]] == ["repository"]
 
-    read, results = status._read_repo, []
+    # Now the segment returns after the first check of the repository, and the wait ends after the second.
+    read = status._read_repo
+    results = []
 
     def read_then_repair(*arguments):
         results.append(read(*arguments))
-        if held.exists():
-            held.rename(segment)
+        if moved_segment.exists():
+            moved_segment.rename(segment)
         return results[-1]
 
     monkeypatch.setattr(status, "_read_repo", read_then_repair)
     monkeypatch.setattr(status, "_REPOSITORY_POLL_S", 0.01)
     waited = local_admin(command, "--wait", "30")
     assert waited.code == 0
-    assert waited.out.startswith(start)
+    assert waited.out.startswith(first_words)
     assert [result["is_good"] for result in results] == [False, True]
 
 
 @pytest.mark.parametrize(
-    ("report", "cluster", "cause"),
+    ("report", "cluster_line", "cause"),
     [
-        (assess([], "spare"), "SAFE, spare", None),
-        (assess([Problem("writes", "a; b", "")], "spare"), "DEGRADED, spare", "a; b"),
-        (down("a; b", ""), "DOWN", "a; b"),
-        ({"verdict": "SAFE", "reason": "spare"}, "SAFE, spare", None),  # as 0.3.0 reports it
-        ({"verdict": "DEGRADED", "reason": "a; spare"}, "DEGRADED", "a; spare"),
+        pytest.param(assess([], "spare"), "SAFE, spare", None, id="safe"),
+        pytest.param(
+            assess([Problem("writes", "a; b", "")], "spare"), "DEGRADED, spare", "a; b", id="degraded"
+        ),
+        pytest.param(down("a; b", ""), "DOWN", "a; b", id="down"),
+        pytest.param(
+            {"verdict": "SAFE", "reason": "spare"}, "SAFE, spare", None, id="safe, without a list of problems"
+        ),  # as 0.3.0 reports it
+        pytest.param(
+            {"verdict": "DEGRADED", "reason": "a; spare"},
+            "DEGRADED",
+            "a; spare",
+            id="degraded, without a list of problems",
+        ),
     ],
 )
-def test_status_does_not_split_the_reason(admin, monkeypatch, report, cluster, cause):
-    reply = Reply(200, {**report, "leader": "n1"}, {})
-    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
+def test_status_does_not_split_the_reason(admin, monkeypatch, report, cluster_line, cause):
+    reply_with(monkeypatch, {**report, "leader": "n1"})
+
     rows = dict(row.split(maxsplit=1) for row in admin("status").out.splitlines())
-    assert (rows["cluster:"], rows.get("cause:")) == (cluster, cause)
+
+    assert (rows["cluster:"], rows.get("cause:")) == (cluster_line, cause)
 
 
 def test_a_node_without_an_archive_shows_that_and_its_published_snapshot(admin, tmp_path):
@@ -77,6 +106,7 @@ def test_a_node_without_an_archive_shows_that_and_its_published_snapshot(admin, 
             return node.must_request("GET", "/admin/cluster")["snapshot"]["id"] != published
 
         cluster.wait_for(has_newer_snapshot, "a snapshot that is not published")
+
         for command in ("status", "cluster-status"):
             ended = admin(command, "--admin", node.admin_url)
             assert ended.code == 0
@@ -89,11 +119,11 @@ def test_a_node_without_an_archive_shows_that_and_its_published_snapshot(admin, 
 @pytest.mark.parametrize("command", ["status", "cluster-status"])
 def test_what_a_node_does_not_report_is_not_called_absent(admin, monkeypatch, command):
     """A node of 0.9.0 reports no snapshot. Without a leader, its view of the archive may be outdated."""
-    reply = Reply(
-        200, {**leader_status(), **down("no quorum", ""), "archive": {"on": False, "through": 0}}, {}
-    )
-    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
+    archive = {"on": False, "through": 0}
+    reply_with(monkeypatch, {**leader_status(), **down("no quorum", ""), "archive": archive})
+
     printed = admin(command).out
+
     assert "DOWN" in printed
     assert "snapshot" not in printed
     assert "archive" not in printed
@@ -102,9 +132,10 @@ def test_what_a_node_does_not_report_is_not_called_absent(admin, monkeypatch, co
 @pytest.mark.parametrize("command", ["status", "cluster-status"])
 @pytest.mark.parametrize("setup", [{"command": "cp %p /wal/%f"}, {"trouble": "protection has not started"}])
 def test_an_archive_that_is_starting_is_not_called_absent(admin, monkeypatch, command, setup):
-    reply = Reply(200, leader_status(**setup), {})
-    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
+    reply_with(monkeypatch, leader_status(**setup))
+
     printed = admin(command).out
+
     assert "nothing is archived yet" in printed
     assert "no archive" not in printed
 
@@ -113,10 +144,12 @@ def test_an_archive_that_is_starting_is_not_called_absent(admin, monkeypatch, co
 def test_another_service_on_the_admin_port_does_not_stop_a_listing(admin, monkeypatch, tmp_path, body):
     months = Months(tmp_path)
     months.pass_days(1)
-    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: Reply(200, body, {}))
+    reply_with(monkeypatch, body)
+
     assert admin("backup-list", "--repo", months.path).code == 0
 
 
+# A StepResult has the id of a backup, the time of the step, and its error, if any.
 @pytest.mark.parametrize(
     ("taken", "verified", "named", "is_unverified"),
     [
@@ -128,9 +161,20 @@ def test_another_service_on_the_admin_port_does_not_stop_a_listing(admin, monkey
 )
 def test_the_times_of_two_backups_are_not_mixed(admin, monkeypatch, taken, verified, named, is_unverified):
     """Bug: "taken 8 s ago, verified 9 s ago" read as if the newest backup had been verified."""
-    protection = ProtectionStatus("/repo", (), None, 0, 60, False, 0, 0, taken, verified, None)
-    reply = Reply(200, {**leader_status(), "protection": protection.to_json()}, {})
-    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
+    protection = ProtectionStatus(
+        repository="/repo",
+        problems=(),
+        window=None,
+        lag_s=0,
+        lag_limit_s=60,
+        broken=False,
+        last_upload_ns=0,
+        last_probe_ns=0,
+        last_backup=taken,
+        last_verification=verified,
+        last_drill=None,
+    )
+    reply_with(monkeypatch, {**leader_status(), "protection": protection.to_json()})
 
     printed = admin("status").out.partition("backups:")[2]
 
@@ -139,6 +183,6 @@ def test_the_times_of_two_backups_are_not_mixed(admin, monkeypatch, taken, verif
 
 
 def test_the_archive_is_not_called_empty_after_a_restore(admin, monkeypatch):
-    reply = Reply(200, {**leader_status(command="cp %p /wal/%f"), "timeline": "2-0123abcd"}, {})
-    monkeypatch.setattr("neumann.cli.http_client.Endpoint.get", lambda self, path: reply)
+    reply_with(monkeypatch, {**leader_status(command="cp %p /wal/%f"), "timeline": "2-0123abcd"})
+
     assert "neumann-admin wal-list" in admin("status").out

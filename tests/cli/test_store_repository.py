@@ -1,4 +1,8 @@
-"""Commands with --data-dir of a stopped store, which cannot report its repository."""
+"""Commands with the --data-dir of a stopped store point out the repository that the directory records.
+
+A stopped store cannot report its repository itself. `admin(*words)` runs `neumann-admin`, and `Months` builds
+the repository of another cluster.
+"""
 
 import shutil
 
@@ -24,6 +28,7 @@ def site(tmp_path_factory):
 
 
 def write_config(directory, repo):
+    """Write the configuration file of a server whose repository is `repo`, and return its path."""
     path = directory / "server.toml"
     path.write_text(f'[node]\nid = "n1"\ndata_dir = "{directory}/server"\n[backup]\nprotect = "{repo}"\n')
     return path
@@ -64,7 +69,8 @@ def test_the_stores_repository_under_another_name_gets_no_warning(admin, site, t
 
     ended = admin("backup-list", "--data-dir", site / "data", "--config", write_config(tmp_path, moved))
 
-    assert (ended.code, ended.err) == (0, "")
+    assert ended.code == 0
+    assert ended.err == ""
 
 
 def test_a_restore_to_another_directory_gets_the_warning_too(admin, site, tmp_path):

@@ -1,4 +1,8 @@
-"""SIGTERM and SIGHUP end a command, and leave no rows in TMPDIR."""
+"""SIGTERM and SIGHUP end a command, and leave no rows in TMPDIR.
+
+The commands read a repository from a fake S3 bucket, which calls `wait_for_link` before a reply. The tests
+send their signals from that hook. A negative exit code means that the process died of that signal.
+"""
 
 import os
 import signal
@@ -6,11 +10,14 @@ import subprocess
 
 import pytest
 
+from neumann.errors import NeumannError
 from tests.support.bucket import LOCATION, serving
 from tests.support.cluster import BIN
 from tests.support.months import Months
 
 pytestmark = pytest.mark.integration
+
+FAILED = NeumannError.exit_code
 
 
 @pytest.fixture(scope="module")
@@ -21,7 +28,12 @@ def repository(tmp_path_factory):
 
 
 def signalled_drill(repository, scratch, disposition, signals):
-    """The signals arrive while the drill has temporary files, and waits for a reply from the bucket."""
+    """Run `neumann-admin drill`, send it the signals, check that `scratch` is empty, and return its exit
+    code.
+
+    The signals arrive while the drill has temporary files in `scratch`, and waits for a reply from the
+    bucket. `disposition` is how the process inherits them: "default" or "ignore".
+    """
     words = [BIN / "neumann-admin", "drill", "--repo", LOCATION]
     unsent = list(signals)
 
@@ -40,6 +52,7 @@ def signalled_drill(repository, scratch, disposition, signals):
             env=os.environ | bucket.environ | {"TMPDIR": str(scratch)},
         )
         drill.wait()
+
     assert not unsent
     assert not list(scratch.iterdir())
     return drill.returncode
@@ -48,9 +61,9 @@ def signalled_drill(repository, scratch, disposition, signals):
 @pytest.mark.parametrize(
     ("signals", "codes"),
     [
-        ([signal.SIGHUP], {-signal.SIGHUP}),
-        ([signal.SIGTERM], {1}),
-        ([signal.SIGTERM, signal.SIGHUP], {1, -signal.SIGHUP}),
+        pytest.param([signal.SIGHUP], {-signal.SIGHUP}, id="SIGHUP"),
+        pytest.param([signal.SIGTERM], {FAILED}, id="SIGTERM"),
+        pytest.param([signal.SIGTERM, signal.SIGHUP], {FAILED, -signal.SIGHUP}, id="both"),
     ],
 )
 def test_temporary_files_are_removed(repository, tmp_path, signals, codes):

@@ -1,4 +1,8 @@
-"""The commands export, import and delete-all: one table away and back, by a real server and its archive."""
+"""`export`, `import` and `delete-all` move the rows of a table to a file and back, as JSON lines or CSV.
+
+All tests share one running `server`. `online(*words)` runs `neumann-admin` against it, and returns the exit
+`code`, the standard output `out` and the standard error `err`. `db` is a Python client of the same server.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +30,7 @@ import neumann.sync
 from neumann.cli.call import Call
 from neumann.cli.rows.node_rows import NodeRows
 from neumann.client.rows import Extend
-from neumann.errors import Unavailable, WrongHistory
+from neumann.errors import BadInput, NeumannError, NotFound, Unavailable, WrongHistory
 from neumann.format.command import pack_value
 from neumann.format.times import time_text
 from neumann.offline.tools.export_rows import export_rows
@@ -36,6 +40,9 @@ from tests.support.cluster import BIN, Cluster, Ended, must
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
+
+ROWS_REFUSED = NeumannError.exit_code  # The exit code of an import that has refused some rows.
+HOUR_S = 3600
 
 CITIES = {f"city {number:05}": {"number": number, "name": f"Città {number}"} for number in range(2500)}
 
@@ -47,42 +54,55 @@ def db(server: Server) -> Iterator[neumann.sync.Store]:
         yield connected
 
 
+def stored(db, table):
+    """Return the values of a table by key."""
+    return {row.key: row.value for row in db.scan(table)}
+
+
 def packed(db: neumann.sync.Store, table: str) -> dict[str, bytes]:
-    """Every row of a table, with the bytes of its value."""
+    """Return the encoded values of a table by key. Unlike the values, they tell 5 from 5.0."""
     return {row.key: pack_value(row.value) for row in db.scan(table)}
 
 
 def test_a_table_that_was_dropped_by_accident_comes_back(
     server: Server, db: neumann.sync.Store, online: Admin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """From the time before, while the server runs on. What was written since stays."""
-    for start in range(0, len(CITIES), 500):
-        db.batch([neumann.Put("cities", key, value) for key, value in [*CITIES.items()][start : start + 500]])
+    """The rows are exported from the time before the accident, while the server keeps running."""
+    puts = [neumann.Put("cities", key, value) for key, value in CITIES.items()]
+    for start in range(0, len(puts), 500):
+        db.batch(puts[start : start + 500])
     before = packed(db, "cities")
-    time = online("get", "cities", "city 02499", "--format", "json").json["time"]
+    last_write_time = online("get", "cities", "city 02499", "--format", "json").json["time"]
+
+    # Delete the table, which needs --yes, and write one of its rows again.
     assert "2,500 rows of cities? pass --yes" in online("delete-all", "cities").err.replace(";", "")
     assert packed(db, "cities") == before
     assert online("delete-all", "cities", "--yes").out == "deleted 2,500 rows of cities\n"
     db.put("cities", "city 00001", "written since")
     assert online("archive-flush").code == 0
 
+    # Export the old rows from the archive. No temporary file may stay behind.
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     monkeypatch.setattr("tempfile.tempdir", None)
-    lost = tmp_path / "lost.jsonl"
-    words = ("--wal-dir", server.archive, "--until", time, "--output", lost)
+    export_file = tmp_path / "lost.jsonl"
+    words = ("--wal-dir", server.archive, "--until", last_write_time, "--output", export_file)
     ended = online("export", "cities", *words)
-    assert (ended.code, ended.out) == (0, f"2,500 rows in {lost}\n"), ended.err
+    assert ended.code == 0, ended.err
+    assert ended.out == f"2,500 rows in {export_file}\n", ended.err
     assert [path.name for path in tmp_path.iterdir()] == ["lost.jsonl"]
 
-    checked = online("import", lost, "--dry-run")
-    assert checked.out == "2,500 rows can be imported, 0 not; nothing was written\n"
+    # A dry run writes nothing.
+    dry_run = online("import", export_file, "--dry-run")
+    assert dry_run.out == "2,500 rows can be imported, 0 not; nothing was written\n"
     assert len(packed(db, "cities")) == 1
-    done = online("import", lost)
-    assert done.out == "2,499 rows written, 1 already there\n"
+
+    # An import keeps the rows that exist, unless it has --overwrite.
+    imported = online("import", export_file)
+    assert imported.out == "2,499 rows written, 1 already there\n"
     assert packed(db, "cities") == {**before, "city 00001": pack_value("written since")}
-    again = online("import", lost, "--format", "json").json
+    again = online("import", export_file, "--format", "json").json
     assert again == {"written": 0, "kept": 2500, "refused": 0, "dry_run": False}
-    assert online("import", lost, "--overwrite").out == "2,500 rows written\n"
+    assert online("import", export_file, "--overwrite").out == "2,500 rows written\n"
     assert packed(db, "cities") == before
 
 
@@ -108,13 +128,17 @@ def test_every_value_survives(db: neumann.sync.Store, online: Admin, server: Ser
         deep = [deep]
     db.put("values", "deep", deep)
     before = packed(db, "values")
+
     assert online("snapshot").code == 0
+
+    # Export once through the server and once from its files, and import each into another table.
     for number, source in enumerate([(), ("--data-dir", server.data)]):
         file = tmp_path / f"{number}.jsonl"
         assert online("export", "values", *source, "--output", file).code == 0
         assert len(file.read_bytes().splitlines()) == len(before)
         assert online("import", file, "--table", f"copy {number}").code == 0
         assert packed(db, f"copy {number}") == before
+
     printed = online("export", "values").out
     assert printed.encode() == (tmp_path / "0.jsonl").read_bytes()
 
@@ -150,11 +174,14 @@ def test_an_import_into_a_closed_store_fails_without_retries(admin, tmp_path, mo
         db.put("t", "k", 1)
     (tmp_path / "rows.jsonl").write_text('{"table": "t", "key": "a", "value": 1}\n')
     monkeypatch.setattr("neumann.cli.rows.node_rows.time.sleep", lambda _: pytest.fail("it retried"))
-    assert admin("import", tmp_path / "rows.jsonl", "--data-dir", tmp_path / "data").code == 8
+    assert (
+        admin("import", tmp_path / "rows.jsonl", "--data-dir", tmp_path / "data").code
+        == Unavailable.exit_code
+    )
 
 
 def test_a_refused_row_harms_no_other(db: neumann.sync.Store, online: Admin, tmp_path: Path) -> None:
-    """Some are refused here, and those that are too large by the server, in the middle of a batch."""
+    """The command refuses malformed lines. The server refuses oversized rows, in the middle of a batch."""
     file = tmp_path / "mixed.jsonl"
     lines = [json.dumps({"table": "mixed", "key": f"k{number}", "value": number}) for number in range(100)]
     lines[10] = '{"table": "mixed", "key": "k10", "val'
@@ -164,96 +191,116 @@ def test_a_refused_row_harms_no_other(db: neumann.sync.Store, online: Admin, tmp
     lines[50] = json.dumps({"table": "mixed", "key": "large", "value": "x" * (2 << 20)})
     lines[60] = ""
     file.write_text("\n".join(lines))
+
     ended = online("import", file)
-    assert (ended.code, ended.out) == (1, "94 rows written\n")
-    *refused, last = ended.err.splitlines()
-    assert sorted(int(line.partition("line ")[2].partition(":")[0]) for line in refused) == [
-        11,
-        21,
-        31,
-        41,
-        51,
-    ]
-    assert all(line.startswith(f"{file}, line ") for line in refused)
-    assert last.startswith(f"neumann-admin: 5 rows of {file} refused; ")
+
+    assert ended.code == ROWS_REFUSED
+    assert ended.out == "94 rows written\n"
+    *refusals, summary = ended.err.splitlines()
+    refused_lines = [int(line.partition("line ")[2].partition(":")[0]) for line in refusals]
+    assert sorted(refused_lines) == [11, 21, 31, 41, 51]  # Lines count from 1. The empty one is skipped.
+    assert all(line.startswith(f"{file}, line ") for line in refusals)
+    assert summary.startswith(f"neumann-admin: 5 rows of {file} refused; ")
     assert len(packed(db, "mixed")) == 94
+
     notice = json.loads(online("import", file, "--format", "json").err.splitlines()[0])
     assert (notice["line"], notice["file"]) == (11, str(file))
 
 
 def test_a_missing_table_is_an_error(online: Admin, db: neumann.sync.Store, tmp_path: Path) -> None:
     db.put("there", "k", 1)
+
     ended = online("export", "their", "--output", tmp_path / "file")
-    assert ended.code == 10
+
+    assert ended.code == NotFound.exit_code
     assert "their has no rows" in ended.err
     assert "there" in ended.err
     assert [*tmp_path.iterdir()] == []
-    assert online("export", "there", "--prefix", "x").code == 10
+
+    assert online("export", "there", "--prefix", "x").code == NotFound.exit_code
 
 
 def test_data_dir_wins_over_the_node_in_the_environment(online, db, tmp_path):
     db.put("chosen", "server", 1)
+
     with neumann.sync.open(tmp_path, shared=True) as embedded:
         embedded.put("chosen", "embedded", 1)
         assert online("export", "chosen", "--data-dir", tmp_path).json["key"] == "embedded"
         assert online("delete-all", "chosen", "--yes", "--data-dir", tmp_path).code == 0
         assert stored(embedded, "chosen") == {}
+
     assert online("delete", "chosen", "server", "--data-dir", tmp_path).code == Unavailable.exit_code
     assert stored(db, "chosen") == {"server": 1}
 
 
 def test_the_past_of_a_data_dir_never_comes_from_another_cluster(admin, stopped, data, archive, tmp_path):
-    repo, other, config = tmp_path / "repo", tmp_path / "other", tmp_path / "config.toml"
+    repo = tmp_path / "repo"
+    other = tmp_path / "other"
+    config = tmp_path / "config.toml"
     repo.mkdir()
     archive.rename(repo / "wal")
     config.write_text(f"{stopped.config.read_text()}\n[backup]\nrepo = '{repo}'\n")
     neumann.sync.open(other).close()
+
+    # The configured repository is not that of the directory `other`, nor of one that does not exist.
     past = ("--config", config, "--until", "latest", "--data-dir")
     for words in (("get", "t", "k1"), ("scan", "t"), ("export", "t"), ("query", "SELECT * FROM t")):
         assert admin(*words, *past, other)[:2] == (WrongHistory.exit_code, "")
     assert admin("get", "t", "k1", *past, tmp_path / "misspelled").code == WrongHistory.exit_code
-    for own in ((stopped.data,), (data,), (other, "--repo", repo)):
-        assert admin("get", "t", "k1", *past, *own)[:2] == (0, "1\n")
+
+    # It is read for a directory of its own cluster, or if --repo names it.
+    for accepted in ((stopped.data,), (data,), (other, "--repo", repo)):
+        assert admin("get", "t", "k1", *past, *accepted)[:2] == (0, "1\n")
 
 
 def test_a_broken_import_does_no_harm(tmp_path: Path) -> None:
     """The leader is killed in the middle, then Ctrl-C is pressed, then the import is repeated."""
-    file, count = tmp_path / "rows.jsonl", 6000
+    file = tmp_path / "rows.jsonl"
+    count = 6000
     rows = {f"k{number:05}": number for number in range(count)}
     file.write_text("".join(f'{{"table": "t", "key": "{k}", "value": {v}}}\n' for k, v in rows.items()))
+
     raft = {"heartbeat_ms": 50, "election_timeout_ms": 250}
     with Cluster(tmp_path, sections={"raft": raft}) as cluster:
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
         leader = cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
-        words = [BIN / "neumann-admin", "--admin", follower.admin_url, "import", file, "--batch", "50"]
+        words = ["--admin", follower.admin_url, "import", file]
         with neumann.sync.connect(follower.address) as db:
-            importing = admin_held_at(NodeRows.write, words[1:], call=100, stderr=subprocess.PIPE, text=True)
+            # The import blocks before its 100th batch of 50 rows, so it cannot finish.
+            importing = admin_held_at(
+                NodeRows.write, [*words, "--batch", "50"], call=100, stderr=subprocess.PIPE, text=True
+            )
             wait_until(lambda: len(db.tables()) == 1)
             leader.kill()
             wait_until(lambda: db.get("t", "k01000") is not None)
+
+            # Ctrl-C leaves a part of the rows.
             importing.send_signal(signal.SIGINT)
             _, stderr = importing.communicate(timeout=30)
             assert importing.returncode
             assert "rows written; run it again for the rest" in stderr
             assert 1000 < len(packed(db, "t")) < count
-            must(words[:-2])
-            assert {row.key: row.value for row in db.scan("t")} == rows
+
+            # A second import adds the rest.
+            must([BIN / "neumann-admin", *words])
+            assert stored(db, "t") == rows
 
 
 # --- CSV -----------------------------------------------------------------------------------------
 
-PLACES = (
+PLACES_CSV = (
     'key,name,population,zip,open\nulm,"Ulm, ""an der Donau""",126949,89073,true\nköln,Köln,,05067,false\n'
 )
-READ = {
+PLACES_AS_ROWS = {
     "ulm": {"name": 'Ulm, "an der Donau"', "population": 126949, "zip": "89073", "open": True},
     "köln": {"name": "Köln", "zip": "05067", "open": False},
 }
 
 
-def load(online: Admin, text: str | bytes, *words: str) -> Ended:
+def import_csv(online: Admin, text: str | bytes, *words: str) -> Ended:
+    """Import the text from standard input into the table `csv`, with --overwrite."""
     data = text if isinstance(text, bytes) else text.encode()
     return online("import", "-", "--table", "csv", "--overwrite", *words, stdin=data)
 
@@ -261,63 +308,86 @@ def load(online: Admin, text: str | bytes, *words: str) -> Ended:
 @pytest.mark.parametrize(
     "data",
     [
-        PLACES.encode(),
-        PLACES.encode("utf-8-sig"),
-        PLACES.encode("utf-16"),
-        PLACES.replace("\n", "\r\n").encode(),
-        PLACES.replace("\n", "\n\n").encode(),
-        PLACES.replace("key,name,population,zip,open", "Key , name, population ,zip,open ").encode(),
-        PLACES.replace(",", ";").replace("Ulm;", "Ulm,").encode(),
-        PLACES.replace(",", "\t").replace("Ulm\t", "Ulm,").encode(),
-        ("Places 2024,,,,\n,,,,\n" + PLACES).encode(),
-        ("sep=;\n" + PLACES.replace(",", ";").replace("Ulm;", "Ulm,")).encode(),
-        PLACES.replace("true", "TRUE").replace("ulm,", " ulm ,").encode().rstrip(b"\n"),
+        pytest.param(PLACES_CSV.encode(), id="plain"),
+        pytest.param(PLACES_CSV.encode("utf-8-sig"), id="byte order mark"),
+        pytest.param(PLACES_CSV.encode("utf-16"), id="UTF-16"),
+        pytest.param(PLACES_CSV.replace("\n", "\r\n").encode(), id="CRLF"),
+        pytest.param(PLACES_CSV.replace("\n", "\n\n").encode(), id="empty lines"),
+        pytest.param(
+            PLACES_CSV.replace("key,name,population,zip,open", "Key , name, population ,zip,open ").encode(),
+            id="untidy header",
+        ),
+        pytest.param(PLACES_CSV.replace(",", ";").replace("Ulm;", "Ulm,").encode(), id="semicolons"),
+        pytest.param(PLACES_CSV.replace(",", "\t").replace("Ulm\t", "Ulm,").encode(), id="tabs"),
+        pytest.param(("Places 2024,,,,\n,,,,\n" + PLACES_CSV).encode(), id="title above the header"),
+        pytest.param(
+            ("sep=;\n" + PLACES_CSV.replace(",", ";").replace("Ulm;", "Ulm,")).encode(),
+            id="sep= line of Excel",
+        ),
+        pytest.param(
+            PLACES_CSV.replace("true", "TRUE").replace("ulm,", " ulm ,").encode().rstrip(b"\n"),
+            id="TRUE, padded key, no final newline",
+        ),
     ],
 )
 def test_csv_as_people_save_it(online: Admin, db: neumann.sync.Store, data: bytes) -> None:
     db.delete_all("csv")
-    ended = load(online, data)
-    assert (ended.code, ended.out) == (0, "2 rows written\n"), ended.err
-    assert {row.key: row.value for row in db.scan("csv")} == READ
+
+    ended = import_csv(online, data)
+
+    assert ended.code == 0, ended.err
+    assert ended.out == "2 rows written\n", ended.err
+    assert stored(db, "csv") == PLACES_AS_ROWS
 
 
 def test_a_second_key_is_refused(online, db):
     db.delete_all("csv")
-    assert load(online, "a,b\n1,7\n2,7\n", "--key", "a", "--key", "b").code == 2
+    assert import_csv(online, "a,b\n1,7\n2,7\n", "--key", "a", "--key", "b").code == BadInput.exit_code
     assert stored(db, "csv") == {}
 
 
 def test_a_data_row_is_never_the_header(online, db):
     db.delete_all("csv")
+
+    # Each header lacks the key column, but a later line has a cell or a word that looks like it.
     for data, words in (
         ("user_id,state,n\n1,CA,5\n3,ID,7\n4,TX,8\n", ("--key", "id")),
         (",name,kind\n0,door,key\n1,car,tool\n", ()),
         ("id,tags\n1,car;key;door\n2,x;y;z\n", ()),
         ("word\nkey\nlock\n", ()),
     ):
-        assert (load(online, data, *words).code, stored(db, "csv")) == (2, {}), data
-    assert load(online, 'key,value\na,car;key;door\nb,"x\ny|key|z"\n').code == 0
+        assert import_csv(online, data, *words).code == BadInput.exit_code, data
+        assert stored(db, "csv") == {}, data
+
+    # With a proper header, such cells are data. A title above the header is skipped.
+    assert import_csv(online, 'key,value\na,car;key;door\nb,"x\ny|key|z"\n').code == 0
     assert stored(db, "csv") == {"a": "car;key;door", "b": "x\ny|key|z"}
-    assert load(online, "Places, 2024\nkey;n\nc;1\n").code == 0
+    assert import_csv(online, "Places, 2024\nkey;n\nc;1\n").code == 0
     assert db.get("csv", "c").value == {"n": 1}
 
 
 def test_a_decimal_comma_is_never_guessed(online: Admin, db: neumann.sync.Store) -> None:
     db.delete_all("csv")
     prices = "key;price\na;3,5\nb;1.234,56\nc;7\n"
-    refused = load(online, prices)
-    assert refused.code == 2
+
+    # Without an option, the import refuses the file and names the option.
+    refused = import_csv(online, prices)
+    assert refused.code == BadInput.exit_code
     assert list(db.scan("csv")) == []
     assert "line 2, price" in refused.err
     assert "--decimal" in refused.err
+
+    # An option says whether the prices are numbers or text.
     imported = []
     for words in (("--decimal", ","), ("--text", "price")):
-        assert load(online, prices, *words).code == 0
+        assert import_csv(online, prices, *words).code == 0
         imported.append([row.value["price"] for row in db.scan("csv")])
     assert imported == [[3.5, 1234.56, 7], ["3,5", "1.234,56", "7"]]
-    assert load(online, "key;n\na;1.234\n").code == 2
-    assert load(online, "key,n\na,1.234\n").code == 0
-    assert load(online, 'key,n\na,"1,234.5"\n', "--decimal", ".").code == 0
+
+    # A dot is ambiguous only if semicolons separate the cells.
+    assert import_csv(online, "key;n\na;1.234\n").code == BadInput.exit_code
+    assert import_csv(online, "key,n\na,1.234\n").code == 0
+    assert import_csv(online, 'key,n\na,"1,234.5"\n', "--decimal", ".").code == 0
     assert [row.value for row in db.scan("csv", limit=1)] == [{"n": 1234.5}]
 
 
@@ -335,8 +405,10 @@ def test_a_record_with_backslash_escapes_is_refused_with_all_its_lines(
 ) -> None:
     """Bug: only its first line was refused, and a line from inside the cell became a row."""
     db.delete_all("csv")
-    ended = load(online, f'key,v\n{record}\nb,x\nc,"y"\nshort\n')
-    assert ended.code == 1
+
+    ended = import_csv(online, f'key,v\n{record}\nb,x\nc,"y"\nshort\n')
+
+    assert ended.code == ROWS_REFUSED
     assert [line.partition(": ")[0] for line in ended.err.splitlines()[:-1]] == ["-, line 2", "-, line 7"]
     assert [row.key for row in db.scan("csv")] == ["b", "c"]
 
@@ -344,81 +416,86 @@ def test_a_record_with_backslash_escapes_is_refused_with_all_its_lines(
 def test_good_records_beside_a_backslash_are_imported(online: Admin, db: neumann.sync.Store) -> None:
     db.delete_all("csv")
     lines = ["key,v", r'a,"C:\bin\"', r'bad,"a 5\" disk"', "b,x", r'open,"a 3\" disk', "c,y", 'd,"z"']
-    assert load(online, "\n".join(lines)).code == 1
+
+    assert import_csv(online, "\n".join(lines)).code == ROWS_REFUSED
     values = {row.key: row.value["v"] for row in db.scan("csv")}
     assert values == {"a": "C:\\bin\\", "b": "x", "c": "y", "d": "z"}
 
 
 def test_csv_that_can_not_be_read(online: Admin, db: neumann.sync.Store) -> None:
     db.delete_all("csv")
-    assert "there is no column key: id, n; --key" in load(online, "id,n\n7,1\n").err
-    assert load(online, "id,n\n7,1\n", "--key", "id").code == 0
+
+    # The key column has another name.
+    assert "there is no column key: id, n; --key" in import_csv(online, "id,n\n7,1\n").err
+    assert import_csv(online, "id,n\n7,1\n", "--key", "id").code == 0
     assert [(row.key, row.value) for row in db.scan("csv")] == [("7", {"n": 1})]
-    assert "duplicate column n" in load(online, "key,n,n\n7,1,2\n").err
-    short = load(online, 'key,a,b\nx,1\ny,1,2,3\nz,"1"2,3\nw,1,2\n')
-    assert [line.partition(": ")[0] for line in short.err.splitlines()[:-1]] == [
-        f"-, line {number}" for number in (2, 3, 4)
-    ]
-    assert short.out == "1 row written\n"
-    open_quote = load(online, 'key,a\nk1,1\nk2,"2\nk3,3\nk4,"4"\nk5,5\n')
+
+    # Two columns have the same name.
+    assert "duplicate column n" in import_csv(online, "key,n,n\n7,1,2\n").err
+
+    # Lines 2 to 4 have too few cells, too many cells, and a misplaced quote.
+    malformed = import_csv(online, 'key,a,b\nx,1\ny,1,2,3\nz,"1"2,3\nw,1,2\n')
+    positions = [line.partition(": ")[0] for line in malformed.err.splitlines()[:-1]]
+    assert positions == ["-, line 2", "-, line 3", "-, line 4"]
+    assert malformed.out == "1 row written\n"
+
+    # A quote is never closed. Only its line is lost.
+    open_quote = import_csv(online, 'key,a\nk1,1\nk2,"2\nk3,3\nk4,"4"\nk5,5\n')
     assert "line 3: invalid CSV" in open_quote.err
     assert open_quote.out == "4 rows written\n"
-    latin = load(online, "key,n\na,Köln\nb,Ulm\n".encode("cp1252"))
+
+    # The file is not in UTF-8.
+    latin = import_csv(online, "key,n\na,Köln\nb,Ulm\n".encode("cp1252"))
     assert "line 2: a,K?ln is not UTF-8; --encoding" in latin.err
     assert latin.out == "1 row written\n"
-    assert load(online, "key,n\na,Köln\n".encode("cp1252"), "--encoding", "cp1252").code == 0
+    assert import_csv(online, "key,n\na,Köln\n".encode("cp1252"), "--encoding", "cp1252").code == 0
     assert [row.value for row in db.scan("csv", prefix="a")] == [{"n": "Köln"}]
-    assert load(online, "").code == load(online, "key,n\n").code == 2
-    assert "jq" in load(online, '[{"key": 1}]').err
+
+    # The input has no rows, is a JSON array, or names no table.
+    assert import_csv(online, "").code == BadInput.exit_code
+    assert import_csv(online, "key,n\n").code == BadInput.exit_code
+    assert "jq" in import_csv(online, '[{"key": 1}]').err
     assert "give --table" in online("import", "-", stdin=b"key,n\na,1\n").err
 
 
 def test_csv_for_a_spreadsheet(online: Admin, db: neumann.sync.Store, tmp_path: Path) -> None:
     db.delete_all("csv")
-    assert load(online, PLACES).code == 0
+    assert import_csv(online, PLACES_CSV).code == 0
+
+    # The fields of a map become columns, and come back as fields.
     file = tmp_path / "places.csv"
     assert online("export", "csv", "--output", file).out == f"2 rows in {file}\n"
     assert file.read_text().splitlines()[0] == "key,name,zip,open,population"
     assert online("import", file, "--table", "csv again").code == 0
-    assert {row.key: row.value for row in db.scan("csv again")} == READ
+    assert stored(db, "csv again") == PLACES_AS_ROWS
+
+    # Any other value goes into the column `value`, as JSON.
     db.put("plain", "a", [1, "x"])
     assert online("export", "plain", "--csv").out == 'key,value\na,"[1, ""x""]"\n'
+
+    # A field must not have the name of the key column.
     db.put("plain", "b", {"key": 1})
     assert "a field named key" in online("export", "plain", "--csv").err
 
 
-def stored(db, table):
-    return {row.key: row.value for row in db.scan(table)}
-
-
 def reported(ended, level):
-    """(line, message) of each warning or error of an import with --format json."""
-    lines = [json.loads(line) for line in ended.err.splitlines() if line.startswith("{")]
-    return [(one["line"], one[level]) for one in lines if level in one and "line" in one]
+    """Return (line number, message) of each "warning" or "error" of an import with --format json."""
+    notices = [json.loads(line) for line in ended.err.splitlines() if line.startswith("{")]
+    return [(notice["line"], notice[level]) for notice in notices if level in notice and "line" in notice]
 
 
 FORMULAS = [
-    "=1+1",
-    "+49 30",
-    "-5",
-    "@SUM(1)",
-    "\t=1",
-    "\r=1",
-    "'",
-    "'=1",
-    "''",
-    "'tis",
-    "a\rb",
-    "a\r\nb",
-    "x=1",
-    " padded",
-    "padded ",
+    *("=1+1", "+49 30", "-5", "@SUM(1)", "\t=1", "\r=1"),  # A spreadsheet would take these for formulas.
+    *("'", "'=1", "''", "'tis"),  # These begin with the character of the escape.
+    *("a\rb", "a\r\nb", "x=1", " padded", "padded "),  # These must survive too.
 ]
 
 
 def test_text_stays_text_in_a_spreadsheet_and_comes_back(online, db, tmp_path):
     rows = {text: {"note": text, "=header": "x", "n": -5} for text in FORMULAS}
     db.batch([neumann.Put("formulas", key, value) for key, value in rows.items()])
+
+    # The export escapes each text that begins like a formula, but not the number -5.
     file = tmp_path / "formulas.csv"
     assert online("export", "formulas", "--output", file).code == 0
     with file.open(newline="") as text:
@@ -426,7 +503,10 @@ def test_text_stays_text_in_a_spreadsheet_and_comes_back(online, db, tmp_path):
     assert header == ["key", "note", "'=header", "n"]
     assert len(lines) == len(rows)
     assert {line[3] for line in lines} == {"-5"}
-    assert not [cell for line in lines for cell in line[:3] if cell.startswith(tuple("=+-@\t\r"))]
+    text_cells = [cell for line in lines for cell in line[:3]]
+    assert not [cell for cell in text_cells if cell.startswith(tuple("=+-@\t\r"))]
+
+    # The import removes the escapes, with warnings.
     ended = online("import", file, "--table", "formulas back", "--format", "json")
     assert ended.code == 0
     assert stored(db, "formulas back") == rows
@@ -436,23 +516,28 @@ def test_text_stays_text_in_a_spreadsheet_and_comes_back(online, db, tmp_path):
 def test_raw_turns_the_escape_off(online, db):
     db.put("raw", "=a", {"x": "'=1"})
     assert online("export", "raw", "--csv", "--raw").out == "key,x\n=a,'=1\n"
-    for words, wanted in (
+
+    for words, expected in (
         (["--raw"], {"'=a": {"x": "'=1", "y": "'tis"}}),
         ([], {"=a": {"x": "=1", "y": "'tis"}}),
     ):
         db.delete_all("csv")
-        assert load(online, "key,x,y\n'=a,'=1,'tis\n", *words).code == 0
-        assert stored(db, "csv") == wanted
+        assert import_csv(online, "key,x,y\n'=a,'=1,'tis\n", *words).code == 0
+        assert stored(db, "csv") == expected
 
 
 @pytest.mark.parametrize("words", [(), ("--csv",), ("--csv", "--raw")])
 def test_an_export_does_not_steer_a_terminal(server, db, words):
+    """The row has control characters, which must not reach a terminal unescaped."""
     db.put("terminal", "\x1b]0;title\x07", {"x": "\x1b[1m\x9b2J\r\u202e"})
-    ours, theirs = pty.openpty()
+
+    screen, terminal = pty.openpty()
     command = [BIN / "neumann-admin", "export", "terminal", "--admin", server.admin_url, *words]
-    assert subprocess.run(command, stdout=theirs, check=False).returncode == 0
-    shown = os.read(ours, 4096).decode().replace("\r\n", "")
-    os.close(ours), os.close(theirs)
+    assert subprocess.run(command, stdout=terminal, check=False).returncode == 0
+    shown = os.read(screen, 4096).decode().replace("\r\n", "")
+    os.close(screen)
+    os.close(terminal)
+
     assert "title" in shown
     assert shown.isprintable()
 
@@ -460,6 +545,7 @@ def test_an_export_does_not_steer_a_terminal(server, db, words):
 def test_a_locale_without_utf_8_loses_no_character(server, db):
     db.put("locale", "k", "é😀")
     environ = {**os.environ, "PYTHONIOENCODING": "latin-1", "NEUMANN_ADMIN": server.admin_url}
+
     exported = subprocess.check_output([BIN / "neumann-admin", "export", "locale", "--csv"], env=environ)
     assert exported.decode() == "key,value\nk,é😀\n"
     shown = subprocess.check_output([BIN / "neumann-admin", "get", "locale", "k"], env=environ)
@@ -468,17 +554,26 @@ def test_a_locale_without_utf_8_loses_no_character(server, db):
 
 @pytest.mark.parametrize(
     ("words", "winner"),
-    [((), "OR"), (("--overwrite",), "ME"), (("--dry-run",), None), (("--batch", "1"), "OR")],
+    [
+        pytest.param((), "OR", id="first wins"),
+        pytest.param(("--overwrite",), "ME", id="last wins with --overwrite"),
+        pytest.param(("--dry-run",), None, id="dry run"),
+        pytest.param(("--batch", "1"), "OR", id="in separate batches"),
+    ],
 )
 def test_duplicate_keys_are_reported_with_their_lines(online, db, words, winner):
     db.delete_all("twice")
     data = b"key,state\nPortland,OR\nSalem,OR\nPortland,ME\n"
+
     ended = online("import", "-", "--table", "twice", "--format", "json", "--quiet", *words, stdin=data)
+
     [(line, message)] = reported(ended, "warning")
-    assert (ended.code, line) == (0, 4)
+    assert ended.code == 0
+    assert line == 4
     assert "Portland" in message
     assert "line 2" in message
-    assert stored(db, "twice").get("Portland") == (winner and {"state": winner})
+    expected_row = {"state": winner} if winner else None
+    assert stored(db, "twice").get("Portland") == expected_row
 
 
 def test_one_key_in_two_tables_is_not_a_duplicate(online):
@@ -493,15 +588,19 @@ def test_one_key_in_two_tables_is_not_a_duplicate(online):
 )
 def test_a_number_that_changes_is_reported(online, cell, is_lossy):
     data = f"key,version\na,1.1\nb,{cell}\n"
-    warnings = reported(load(online, data, "--format", "json"), "warning")
-    assert [line for line, _ in warnings] == [3] * is_lossy
-    assert load(online, data, "--text", "version").err == ""
+
+    warnings = reported(import_csv(online, data, "--format", "json"), "warning")
+    assert [line for line, _ in warnings] == ([3] if is_lossy else [])
+    assert import_csv(online, data, "--text", "version").err == ""
 
 
 @pytest.mark.parametrize("data", [",key,n\n0,a,1\n1,b,2\n", '"","key","n"\n"1","a",1\n"2","b",2\n'])
 def test_the_index_column_of_pandas_and_r(online, db, data):
+    """Both programs write a first column without a name. The import drops it, with a warning."""
     db.delete_all("csv")
-    ended = load(online, data, "--format", "json")
+
+    ended = import_csv(online, data, "--format", "json")
+
     assert ended.code == 0
     assert len(reported(ended, "warning")) == 1
     assert stored(db, "csv") == {"a": {"n": 1}, "b": {"n": 2}}
@@ -509,10 +608,12 @@ def test_the_index_column_of_pandas_and_r(online, db, data):
 
 @pytest.mark.parametrize("missing", ["NA", "#N/A", "null", "-"])
 def test_the_remedy_for_missing_numbers_works(online, db, missing):
+    """A placeholder turns the column `n` into text. The advice is to empty that cell and import again."""
     db.delete_all("csv")
     data = "key,n,zip\na,1,10115\nb,{},01234\n"
-    assert load(online, data.format(missing)).err.count("--overwrite") == 1
-    assert load(online, data.format(""), "--overwrite").code == 0
+
+    assert import_csv(online, data.format(missing)).err.count("--overwrite") == 1
+    assert import_csv(online, data.format(""), "--overwrite").code == 0
     assert stored(db, "csv") == {"a": {"n": 1, "zip": "10115"}, "b": {"zip": "01234"}}
 
 
@@ -520,22 +621,32 @@ def test_the_remedy_for_missing_numbers_works(online, db, missing):
 def test_fractions_that_stay_text_are_reported(online, db, cells):
     db.delete_all("csv")
     data = "key,rate\na,{}\nb,{}\n".format(*cells)
-    [note] = load(online, data).err.splitlines()
+
+    [note] = import_csv(online, data).err.splitlines()
+
     assert "column rate" in note
     assert "--overwrite" in note
     assert tuple(row["rate"] for row in stored(db, "csv").values()) == cells
-    assert load(online, data, "--text", "rate").err == ""
+    assert import_csv(online, data, "--text", "rate").err == ""
 
 
 @pytest.mark.parametrize(
-    ("data", "notes"),
-    [("id,n\n9,1\n10,1\n", 1), ('{"id": 9}\n{"id": 10}\n', 1), ("id,n\n09,1\n10,1\n", 0), ("id\n9\na\n", 0)],
+    ("data", "note_count"),
+    [
+        pytest.param("id,n\n9,1\n10,1\n", 1, id="numbers in CSV"),
+        pytest.param('{"id": 9}\n{"id": 10}\n', 1, id="numbers in JSON"),
+        pytest.param("id,n\n09,1\n10,1\n", 0, id="leading zero"),
+        pytest.param("id\n9\na\n", 0, id="not all are numbers"),
+    ],
 )
-def test_numbers_that_become_keys_are_reported(online, db, data, notes):
+def test_numbers_that_become_keys_are_reported(online, db, data, note_count):
+    """Keys are text, so 10 sorts before 9. The note advises a CAST."""
     db.delete_all("csv")
-    ended = load(online, data, "--key", "id")
-    assert (ended.code, ended.err.count("CAST(key")) == (0, notes)
-    assert online("query", "SELECT max(key) FROM csv").err.count("CAST(key") == notes
+
+    ended = import_csv(online, data, "--key", "id")
+    assert ended.code == 0
+    assert ended.err.count("CAST(key") == note_count
+    assert online("query", "SELECT max(key) FROM csv").err.count("CAST(key") == note_count
 
 
 def test_an_extension_of_another_format_is_reported(online, db, tmp_path):
@@ -554,27 +665,32 @@ def test_an_extension_of_another_format_is_reported(online, db, tmp_path):
 def test_row_labels_can_be_the_keys(online, db):
     db.delete_all("csv")
     data = '"","mpg"\n"Mazda RX4",21\n'
-    assert "--key unnamed" in load(online, data).err
-    assert load(online, data, "--key", "unnamed").code == 0
+
+    assert "--key unnamed" in import_csv(online, data).err
+    assert import_csv(online, data, "--key", "unnamed").code == 0
     assert stored(db, "csv") == {"Mazda RX4": {"mpg": 21}}
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
 def test_pipes_and_gzip_files_are_read(online, db, tmp_path, pack):
-    data, fifo, file = pack(PLACES.encode()), tmp_path / "fifo", tmp_path / "file"
+    data = pack(PLACES_CSV.encode())
+    fifo = tmp_path / "fifo"
+    file = tmp_path / "file"
     os.mkfifo(fifo)
     file.write_bytes(data)
     threading.Thread(target=fifo.write_bytes, args=(data,), daemon=True).start()
+
     for path in (fifo, file, "-"):
         db.delete_all("csv")
         assert online("import", path, "--table", "csv", stdin=data).code == 0
-        assert stored(db, "csv") == READ
+        assert stored(db, "csv") == PLACES_AS_ROWS
 
 
 def test_a_truncated_gzip_file_writes_nothing(online, db):
     db.delete_all("csv")
     lines = "".join(f'{{"key": "k{n}", "value": {n}}}\n' for n in range(5000))
-    assert load(online, gzip.compress(lines.encode())[:-20]).code == 2
+
+    assert import_csv(online, gzip.compress(lines.encode())[:-20]).code == BadInput.exit_code
     assert stored(db, "csv") == {}
 
 
@@ -582,49 +698,70 @@ def test_a_workbook_gets_one_line(online):
     workbook = io.BytesIO()
     with zipfile.ZipFile(workbook, "w") as archive:
         archive.writestr("xl/workbook.xml", "<workbook/>")
+
     ended = online("import", "-", stdin=workbook.getvalue())
-    assert ended.code == 2
+
+    assert ended.code == BadInput.exit_code
     assert len(ended.err.splitlines()) == 1
     assert "save it as CSV" in ended.err
 
 
 @pytest.mark.parametrize(
-    ("before", "after"), [('{"key": "a", "value": 1}', '{"key": "b", "value": 1}'), ("key,n", "b,1")]
+    ("before", "after", "good_rows"),
+    [
+        pytest.param('{"key": "a", "value": 1}', '{"key": "b", "value": 1}', 2, id="JSON lines"),
+        pytest.param("key,n", "b,1", 1, id="CSV"),
+    ],
 )
-def test_an_enormous_line_is_refused_in_bounded_memory(tmp_path, before, after):
+def test_an_enormous_line_is_refused_in_bounded_memory(tmp_path, before, after, good_rows):
+    # The second line has 150 MB, and the command may use 300 MB of address space.
     file = tmp_path / "enormous"
     with file.open("wb") as sparse:
         sparse.write(f"{before}\n".encode())
         sparse.seek(150_000_000)
         sparse.write(f"\n{after}\n".encode())
+
     command = [BIN / "neumann-admin", "import", file, "--table", "t", "--dry-run", "--format", "json"]
     limited = ["sh", "-c", 'ulimit -v 300000; exec "$@"', "sh", *command]
     done = subprocess.run(limited, capture_output=True, text=True, check=False)
     ended = Ended(done.returncode, done.stdout, done.stderr)
+
     assert [line for line, _ in reported(ended, "error")] == [2], done.stderr
-    assert (ended.code, ended.json["written"]) == (1, 1 + before.startswith("{"))
+    assert ended.code == ROWS_REFUSED
+    assert ended.json["written"] == good_rows
 
 
-@pytest.mark.parametrize(("old", "new"), [(None, 0o640), (0o600, 0o600), (0o666, 0o640), (0o400, 0o400)])
-def test_an_export_is_private(online, db, tmp_path, old, new):
+@pytest.mark.parametrize(
+    ("old_mode", "new_mode"),
+    [
+        pytest.param(None, 0o640, id="new file"),
+        pytest.param(0o600, 0o600, id="private file stays private"),
+        pytest.param(0o666, 0o640, id="public file is restricted"),
+        pytest.param(0o400, 0o400, id="read-only file stays so"),
+    ],
+)
+def test_an_export_is_private(online, db, tmp_path, old_mode, new_mode):
     db.put("private", "k", 1)
     file = tmp_path / "rows.jsonl"
-    if old:
+    if old_mode:
         file.touch()
-        file.chmod(old)
+        file.chmod(old_mode)
+
     umask = os.umask(0)
     try:
         assert online("export", "private", "--output", file).code == 0
     finally:
         os.umask(umask)
-    assert stat.S_IMODE(file.stat().st_mode) == new
+
+    assert stat.S_IMODE(file.stat().st_mode) == new_mode
     assert [*tmp_path.iterdir()] == [file]
 
 
 # --- rows that expire ----------------------------------------------------------------------------
 
 
-def remaining(online, *words):
+def remaining_seconds(online, *words):
+    """Run an export, and return the remaining seconds of each row by key, or None if it does not expire."""
     ended = online("export", *words)
     assert ended.code == 0, ended.err
     return {row["key"]: row.get("expires_in") for row in map(json.loads, ended.out.splitlines())}
@@ -632,44 +769,61 @@ def remaining(online, *words):
 
 @pytest.mark.parametrize("name", ["sessions.jsonl", "sessions.csv"])
 def test_rows_keep_their_remaining_time(online, db, tmp_path, name):
-    db.put(name, "expiring", {"expires_in": "a field"}, expires_in=3600)
+    db.put(name, "expiring", {"expires_in": "a field"}, expires_in=HOUR_S)
     db.put(name, "rewritten", {"n": 1}, expires_in=3600)
     db.put(name, "rewritten", {"n": 2})
-    revision = db.put(name, "extended", {"n": 3}, expires_in=3600)
-    db.batch([Extend(name, "extended", if_revision=revision, expires_in=7200)])
+    revision = db.put(name, "extended", {"n": 3}, expires_in=HOUR_S)
+    db.batch([Extend(name, "extended", if_revision=revision, expires_in=2 * HOUR_S)])
+
     assert online("export", name, "--output", tmp_path / name).code == 0
     assert online("import", tmp_path / name, "--table", f"{name} back").code == 0
+
     assert stored(db, f"{name} back") == stored(db, name)
-    left = remaining(online, f"{name} back")
+    left = remaining_seconds(online, f"{name} back")
     assert left["rewritten"] is None
-    assert 3500 < left["expiring"] < 3600
-    assert 7100 < left["extended"] < 7200
+    assert HOUR_S - 100 < left["expiring"] < HOUR_S
+    assert 2 * HOUR_S - 100 < left["extended"] < 2 * HOUR_S
 
 
 def test_an_imported_row_expires(online, db):
-    assert load(online, '{"key": "brief", "value": 1, "expires_in": 0.1}').code == 0
+    assert import_csv(online, '{"key": "brief", "value": 1, "expires_in": 0.1}').code == 0
     wait_until(lambda: db.get("csv", "brief") is None)
+
+    # A lifetime must be a positive number.
     for seconds in ("0", '"soon"', "true"):
-        assert load(online, f'{{"key": "brief", "value": 1, "expires_in": {seconds}}}').code == 1
+        assert (
+            import_csv(online, f'{{"key": "brief", "value": 1, "expires_in": {seconds}}}').code
+            == ROWS_REFUSED
+        )
 
 
 def test_with_until_the_time_counts_from_the_target(online, db, server):
-    db.put("past", "k", 1, expires_in=3600)
-    written = db.get("past", "k").time_ns
-    wait_until(lambda: time.time_ns() > written + 300_000_000)
+    db.put("past", "k", 1, expires_in=HOUR_S)
+    written_ns = db.get("past", "k").time_ns
+    wait_until(lambda: time.time_ns() > written_ns + 300_000_000)
     db.put("past", "later", 1)
     assert online("archive-flush").code == 0
-    target = time_text(written + 250_000_000)
-    assert remaining(online, "past", "--wal-dir", server.archive, "--until", target) == {"k": 3599.75}
+
+    # The target is 0.25 s after the write.
+    target = time_text(written_ns + 250_000_000)
+    assert remaining_seconds(online, "past", "--wal-dir", server.archive, "--until", target) == {
+        "k": HOUR_S - 0.25
+    }
 
 
 def test_a_held_lock_never_comes_back_as_a_permanent_row(online, db):
     with db.lock("nightly", ttl=30):
         line = json.loads(online("export", "locks").out)
     assert 0 < line["expires_in"] <= 30
+
     line = {"table": "locks", "key": "nightly", "value": {}}  # as earlier releases export it
-    assert online("import", "-", stdin=json.dumps(line).encode()).code == 1
+    assert online("import", "-", stdin=json.dumps(line).encode()).code == ROWS_REFUSED
     assert db.get("locks", "nightly") is None
+
+
+def call_of(server):
+    """Return the common options of a command that is run against this server."""
+    return Call(server.admin_url, None, "text", None, None, 60.0, True)
 
 
 def test_a_row_that_is_written_during_the_export_keeps_its_expiry(server, db):
@@ -678,17 +832,21 @@ def test_a_row_that_is_written_during_the_export_keeps_its_expiry(server, db):
 
     def write(line):
         if not lines:
-            db.put("busy second", "expiring", 1, expires_in=3600)
+            db.put("busy second", "expiring", 1, expires_in=HOUR_S)
             db.put("busy second", "permanent", 1)
         lines.append(json.loads(line))
 
-    source = NodeRows(Call(server.admin_url, None, "text", None, None, 60.0, True))
-    assert export_rows(source, ["busy first", "busy second"], write) == (3, 1)
+    source = NodeRows(call_of(server))
+    exported, expiring = export_rows(source, ["busy first", "busy second"], write)
+
+    assert (exported, expiring) == (3, 1)
     assert [line["key"] for line in lines if "expires_in" in line] == ["expiring"]
 
 
 def test_a_row_that_is_recreated_during_the_export_keeps_its_expiry(server, db):
     class Racing(NodeRows):
+        """Writes the row just before the scan, and again with an expiry just before it is looked up."""
+
         def rows(self, table, prefix):
             if table == "recreated":
                 db.put(table, "k", "old")
@@ -696,27 +854,41 @@ def test_a_row_that_is_recreated_during_the_export_keeps_its_expiry(server, db):
 
         def get(self, table, key):
             if table == "recreated" and db.get(table, key).value == "old":
-                db.put(table, key, "new", expires_in=3600)
+                db.put(table, key, "new", expires_in=HOUR_S)
             return super().get(table, key)
 
     lines = []
-    source = Racing(Call(server.admin_url, None, "text", None, None, 60.0, True))
-    assert export_rows(source, ["recreated"], lines.append) == (1, 1)
+    source = Racing(call_of(server))
+    exported, expiring = export_rows(source, ["recreated"], lines.append)
+
+    assert (exported, expiring) == (1, 1)
     assert json.loads(lines[0])["value"] == "new"
 
 
 def test_rows_do_not_age_between_a_recovery_target_and_its_restore(online, db, server, tmp_path):
-    db.put("restored", "k", 1, expires_in=3600)
-    written = db.get("restored", "k").time_ns
+    db.put("restored", "k", 1, expires_in=HOUR_S)
+    written_ns = db.get("restored", "k").time_ns
     assert online("archive-flush").code == 0
-    wait_until(lambda: time.time_ns() > written + 2_000_000_000)
+    wait_until(lambda: time.time_ns() > written_ns + 2_000_000_000)
+
+    # Two seconds later, restore to the time of the write.
     restored = Server(tmp_path)
-    words = ("--wal-dir", server.archive, "--until", time_text(written), "--config", restored.config, "--yes")
+    words = (
+        "--wal-dir",
+        server.archive,
+        "--until",
+        time_text(written_ns),
+        "--config",
+        restored.config,
+        "--yes",
+    )
     began = time.monotonic()
     assert online("wal-replay", *words, "--to", restored.data).code == 0
     restored.start()
     try:
-        left = remaining(online, "restored", "--admin", restored.admin_url)["k"]
+        left = remaining_seconds(online, "restored", "--admin", restored.admin_url)["k"]
     finally:
         restored.stop()
-    assert 3600 - (time.monotonic() - began) <= left <= 3600
+
+    # Only the time since the restore counts.
+    assert HOUR_S - (time.monotonic() - began) <= left <= HOUR_S

@@ -1,4 +1,8 @@
-"""`export $(neumann-admin tables)` and `import --overwrite`, which include the internal tables."""
+"""`export $(neumann-admin tables)` and `import --overwrite` move a whole store, with its internal tables.
+
+Those tables hold the lifetimes of expiring rows (`EXPIRY_TABLE`), the locks (`LOCK_TABLE`) and the leases of
+running jobs (`LEASES`). `admin(*words)` runs `neumann-admin`.
+"""
 
 import json
 from contextlib import ExitStack
@@ -16,7 +20,7 @@ HOUR_S = 3600
 
 
 def export_all(admin, directory, path):
-    """Return the lifetime of each row by its table and key, or 0 for a permanent row."""
+    """Export all tables to `path`. Returns the lifetime of each row by table and key, or 0 if it has none."""
     tables = admin("tables", "--data-dir", directory).out.split()
     assert admin("export", *tables, "--data-dir", directory, "--output", path).code == 0
     rows = map(json.loads, path.read_text().splitlines())
@@ -25,13 +29,16 @@ def export_all(admin, directory, path):
 
 def test_lifetimes_survive_in_an_empty_store_and_in_the_same_one(admin, tmp_path):
     """Bug: the exported expiry records replaced the new ones, so the rows became permanent."""
-    same, empty, path = tmp_path / "same", tmp_path / "empty", tmp_path / "all.jsonl"
+    same = tmp_path / "same"
+    empty = tmp_path / "empty"
+    path = tmp_path / "all.jsonl"
     with (
         neumann.sync.open(same, shared=True) as db,
         neumann.sync.open(empty, shared=True) as other,
         ExitStack() as lock,
         ExitStack() as job,
     ):
+        # Write every kind of row that expires, and export the store.
         db.put("accounts", "permanent", 1)
         for table in ("logins", "sessions"):  # One sorts before the expiry records, and one after them.
             db.put(table, "ada", 1, expires_in=HOUR_S)
@@ -39,19 +46,22 @@ def test_lifetimes_survive_in_an_empty_store_and_in_the_same_one(admin, tmp_path
         db.queue("mail").put("running")
         job.enter_context(db.queue("mail").take(lease_s=HOUR_S))
         db.queue("mail").put("waiting")
+
         before = export_all(admin, same, path)
         expiring = {table for (table, _), seconds in before.items() if seconds}
         assert expiring == {"logins", "sessions", LOCK_TABLE, LEASES}
 
+        # In both stores, the import keeps the lifetimes and the states of the jobs.
         for directory, store in ((empty, other), (same, db)):
             ended = admin("import", path, "--overwrite", "--batch", 1, "--data-dir", directory)
             assert export_all(admin, directory, tmp_path / "after.jsonl") == pytest.approx(before, rel=0.1)
             assert ended.code == 0
             assert ended.err.count(EXPIRY_TABLE) == 1
-            assert [one.value for one in store.queue("mail").jobs("running")] == ["running"]
+            assert [running.value for running in store.queue("mail").jobs("running")] == ["running"]
             with store.queue("mail").take(wait_s=30) as waiting:
                 assert waiting.value == "waiting"
 
+        # The import has rewritten the lock and the lease, so their holders have lost them.
         for holder in (lock, job):
             with pytest.raises(LockLost):
                 holder.close()
@@ -60,5 +70,8 @@ def test_lifetimes_survive_in_an_empty_store_and_in_the_same_one(admin, tmp_path
 def test_a_file_of_only_expiry_records_is_not_refused_as_empty(admin, tmp_path):
     path = tmp_path / "records.jsonl"
     path.write_text(json.dumps({"table": EXPIRY_TABLE, "key": "k", "value": {}}))
+
     ended = admin("import", path, "--dry-run", "--format", "json")
-    assert (ended.code, ended.json["written"]) == (0, 0)
+
+    assert ended.code == 0
+    assert ended.json["written"] == 0

@@ -1,4 +1,8 @@
-"""Usage errors: one line, the documented exit code, and nothing changed."""
+"""A usage error prints one line, has the documented exit code, and changes nothing.
+
+`admin(*words)` runs `neumann-admin` without a server, and returns the exit `code`, the standard output `out`
+and the standard error `err`.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +19,7 @@ import pytest
 
 from neumann import __version__
 from neumann.cli.commands import group
+from neumann.errors import BadInput, NeumannError, Unavailable
 from tests.support.cli import Admin
 
 UNREACHABLE = "http://127.0.0.1:1"
@@ -30,12 +35,14 @@ def test_every_command_has_help_and_the_common_options(admin: Admin, name: str) 
     assert shown.code == 0
     for option in ("--admin", "--config", "--format", "--token-file", "--ca-file", "--timeout", "--quiet"):
         assert option in shown.out
-    assert (group.commands[name].help or "").strip().split("\n")[0].endswith(".")
+    summary = (group.commands[name].help or "").strip().split("\n")[0]
+    assert summary.endswith(".")
 
 
-USAGE = [
+INVALID_CALLS = [
     (),
     ("nonsense",),
+    # Wrong arguments or option values.
     ("get", "t"),
     ("get", "t", "k", "extra"),
     ("get", "t", "k", "--nonsense"),
@@ -48,8 +55,10 @@ USAGE = [
     ("get", "t", "k", "--token-file", "/nowhere/token"),
     ("put", "t", "k", "1", "--if-revision", "-1"),
     ("scan", "t", "--limit", "0"),
+    # Missing files.
     ("config-check", "/nowhere/config.toml"),
     ("stats", "--config", "/nowhere/config.toml"),
+    # A source, target or argument is missing or invalid.
     ("verify-checksums",),
     ("wal-list",),
     ("wal-list", "--wal-dir", "ftp://backup/wal"),
@@ -68,11 +77,12 @@ USAGE = [
 ]
 
 
-@pytest.mark.parametrize("words", USAGE, ids=" ".join)
+@pytest.mark.parametrize("words", INVALID_CALLS, ids=" ".join)
 def test_usage(admin: Admin, words: tuple[str, ...]) -> None:
     ended = admin(*words)
-    assert ended.code == 2
-    if words:
+
+    assert ended.code == BadInput.exit_code
+    if words:  # Without any, the program prints its help.
         assert ended.out == ""
         assert ended.err.startswith("neumann-admin: ")
         assert ended.err.count("\n") == 1
@@ -81,24 +91,26 @@ def test_usage(admin: Admin, words: tuple[str, ...]) -> None:
 def test_a_misspelt_command_never_suggests_a_restore(admin: Admin) -> None:
     for word in ("backup-restor", "backup-store", "back-restore"):
         ended = admin(word)
-        assert ended.code == 2
+        assert ended.code == BadInput.exit_code
         assert "backup-restore" not in ended.err
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("module", "words", "extra"),
+    ("module", "entry_point", "extra"),
     [
         ("click", "neumann.cli.admin", "cli"),
         ("aiohttp", "neumann.cli.server", "server"),
         ("prometheus_client", "neumann.cli.server", "server"),
     ],
 )
-def test_a_missing_extra_is_one_line(tmp_path: Path, module: str, words: str, extra: str) -> None:
-    program = f"import sys; sys.modules[{module!r}] = None; import {words}; {words}.main()"
+def test_a_missing_extra_is_one_line(tmp_path: Path, module: str, entry_point: str, extra: str) -> None:
+    program = f"import sys; sys.modules[{module!r}] = None; import {entry_point}; {entry_point}.main()"
     environ = {"NEUMANN_NODE__ID": "n1", "NEUMANN_NODE__DATA_DIR": str(tmp_path / "data")}
+
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, env=environ)
-    assert ended.returncode == 1
+
+    assert ended.returncode == NeumannError.exit_code
     assert ended.stderr.endswith(
         f"{module} is not installed; in the clone of neumann, run: pip install '.[{extra}]'\n"
     )
@@ -117,7 +129,7 @@ def test_errors_as_json(admin: Admin) -> None:
 @pytest.mark.parametrize("command", ["cluster-info", "cluster-status", "stats", "snapshot", "pause-writes"])
 def test_no_server_responds(admin: Admin, command: str) -> None:
     ended = admin(command, "--admin", UNREACHABLE)
-    assert ended.code == 8
+    assert ended.code == Unavailable.exit_code
     assert ended.err == (
         f"neumann-admin: no node responds at {UNREACHABLE}: Connection refused; "
         "is neumann running there? --admin or NEUMANN_ADMIN names another node\n"
@@ -126,7 +138,7 @@ def test_no_server_responds(admin: Admin, command: str) -> None:
 
 @contextmanager
 def responding(data: bytes) -> Iterator[str]:
-    """A server that answers one connection with these bytes and closes it; with none it stays silent."""
+    """Yield the URL of a server that answers one connection with `data`, or stays silent if that is empty."""
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
@@ -151,15 +163,24 @@ def responding(data: bytes) -> Iterator[str]:
 @pytest.mark.parametrize(
     ("data", "code"),
     [
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello", 1),
-        (b"HTTP/1.1 404 Not Found\r\nContent-Length: 2\r\n\r\n{}", 1),
-        (b"SSH-2.0-OpenSSH\r\n", 8),
-        (b"HTTP/1.1 200 OK\r\nContent-Length: 50\r\n\r\n{", 8),
+        pytest.param(
+            b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhello", NeumannError.exit_code, id="not JSON"
+        ),
+        pytest.param(
+            b"HTTP/1.1 404 Not Found\r\nContent-Length: 2\r\n\r\n{}",
+            NeumannError.exit_code,
+            id="foreign error",
+        ),
+        pytest.param(b"SSH-2.0-OpenSSH\r\n", Unavailable.exit_code, id="not HTTP"),
+        pytest.param(
+            b"HTTP/1.1 200 OK\r\nContent-Length: 50\r\n\r\n{", Unavailable.exit_code, id="truncated"
+        ),
     ],
 )
 def test_another_server_responds(admin: Admin, data: bytes, code: int) -> None:
     with responding(data) as url:
         ended = admin("stats", "--admin", url)
+
     assert ended.code == code
     assert ended.err.count("\n") == 1
 
@@ -168,12 +189,17 @@ def test_no_response_to_a_write_leaves_its_outcome_unknown(
     admin: Admin, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("neumann.cli.http_client._GRACE_S", 0.0)
+
     with responding(b"") as url:
         ended = admin("put", "t", "k", "1", "--admin", url, "--timeout", "0.2", "--format", "json")
-    assert (ended.code, ended.error["code"]) == (8, "outcome_unknown")
+    assert ended.code == Unavailable.exit_code
+    assert ended.error["code"] == "outcome_unknown"
+
+    # A read changes nothing, so it has simply failed.
     with responding(b"") as url:
         ended = admin("get", "t", "k", "--admin", url, "--timeout", "0.2", "--format", "json")
-    assert (ended.code, ended.error["code"]) == (8, "unavailable")
+    assert ended.code == Unavailable.exit_code
+    assert ended.error["code"] == "unavailable"
     assert "0.2 s" in ended.error["error"]
 
 
@@ -181,13 +207,15 @@ def test_config_check(admin: Admin, tmp_path: Path) -> None:
     path = tmp_path / "config.toml"
     path.write_text('[node]\nid = "n1"\n')
     assert admin("config-check", path).code == 0
+
     path.write_text('[node]\nid = "n1"\n[wal]\narchive_comand = "cp"\n')
     refused = admin("config-check", path)
-    assert refused.code == 2
+    assert refused.code == BadInput.exit_code
     assert refused.err == (
         f"neumann-admin: {path}, line 4: [wal] archive_comand is an unknown key; "
         "did you mean archive_command?\n"
     )
+
     path.write_bytes(b"id = \xff")
     assert "UTF-8" in admin("config-check", path).err
 
@@ -198,4 +226,6 @@ def test_the_configured_node_is_used(admin: Admin, tmp_path: Path) -> None:
         '[node]\nid = "n1"\nlisten = "0.0.0.0:7878"\nadvertise = "n1:7878"\n'
         'admin_listen = "0.0.0.0:2"\n[security]\ninsecure = true\n'
     )
+
+    # Nothing listens there, so the error shows which address was tried.
     assert "http://127.0.0.1:2" in admin("stats", "--config", path).err

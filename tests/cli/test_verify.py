@@ -1,5 +1,11 @@
-"""verify-checksums: what it reads, what it compares, what it reports, and how it exits. Some tests corrupt
-the directory that a real server has left; others use a running server."""
+"""`verify-checksums` finds corruption in a data directory, a snapshot, a repository or a running node.
+
+`admin(*words)` runs `neumann-admin`, and returns the exit `code`, the standard output `out` and the standard
+error `err`. `data` and `archive` are the test's own copies of the files of a stopped server. It wrote ten
+rows, and took snapshots after the third and the seventh. `flip(path, offset)` inverts one bit of a file.
+
+In the JSON report, "damage" lists the corrupt files, and "scope" counts what was read.
+"""
 
 from __future__ import annotations
 
@@ -14,14 +20,20 @@ from typing import Any
 import pytest
 
 from neumann.env.disk import RealDisk
+from neumann.errors import ArchiveGap, BadInput, Corrupt, NotFound, RefusedByState, Unavailable
 from neumann.format.names import Paths
 from neumann.storage.store.manifests import load_newest, write_manifest
 from tests.support.bits import flip
 from tests.support.cli import Admin, Server, files, find
 
+SECOND_SLOT = 4096  # The vote file and the sync mark have two slots each.
+SEGMENT_HEADER_BYTES = 64
+ROWS_IN_LATEST_SNAPSHOT = 7
+
 
 def test_sound_files_verify(admin: Admin, data: Path) -> None:
     ended = admin("verify-checksums", "--data-dir", data, "--format", "json")
+
     assert ended.code == 0
     report = ended.json
     assert report["damage"] == []
@@ -36,8 +48,8 @@ def test_sound_files_verify(admin: Admin, data: Path) -> None:
     [
         ("raft/identity", 20),
         ("raft/vote", 20),
-        ("raft/vote", 4096 + 20),
-        ("raft/sync-mark", 4096 + 20),
+        ("raft/vote", SECOND_SLOT + 20),
+        ("raft/sync-mark", SECOND_SLOT + 20),
         ("raft/wal/*.wal", 30),
         ("raft/wal/*.wal", 90),
         ("raft/wal/*.wal", 200),
@@ -51,10 +63,12 @@ def test_one_flipped_bit_is_found(admin: Admin, data: Path, pattern: str, offset
     path = find(data, pattern)
     flip(path, offset)
     before = files(data)
+
     ended = admin("verify-checksums", "--data-dir", data, "--format", "json")
-    assert ended.code == 5
-    named = {corruption["path"] for corruption in ended.json["damage"]}
-    assert named & {str(path), str(path.parent)}
+
+    assert ended.code == Corrupt.exit_code
+    reported_paths = {corruption["path"] for corruption in ended.json["damage"]}
+    assert reported_paths & {str(path), str(path.parent)}
     assert all(corruption["remedy"] for corruption in ended.json["damage"])
     assert "CORRUPT" in admin("verify-checksums", "--data-dir", data).out
     assert files(data) == before
@@ -77,74 +91,89 @@ def test_a_fifo_in_place_of_a_file_is_not_waited_for(admin: Admin, data: Path, p
     path = find(data, pattern)
     path.unlink()
     os.mkfifo(path)
+
     ended = admin("verify-checksums", "--data-dir", data, "--format", "json")
-    assert ended.code == 5
-    assert any(f"{path}: is a FIFO, and no file" in one["message"] for one in ended.json["damage"])
+
+    assert ended.code == Corrupt.exit_code
+    assert any(
+        f"{path}: is a FIFO, and no file" in corruption["message"] for corruption in ended.json["damage"]
+    )
 
 
 def test_corruption_in_the_log_names_offset_and_entries(admin: Admin, data: Path) -> None:
     path = find(data, "raft/wal/*.wal")
     flip(path, path.stat().st_size - 1)
+
     corruption = admin("verify-checksums", "--data-dir", data, "--format", "json").json["damage"]
+
     assert corruption[0]["path"] == str(path)
-    assert corruption[0]["offset"] > 64
+    assert corruption[0]["offset"] > SEGMENT_HEADER_BYTES
     assert corruption[0]["first_index"] > 1
 
 
 def test_missing_and_short_files_are_found(admin: Admin, data: Path) -> None:
     segments = sorted((data / "raft/wal").glob("*.wal"))
     segments[1].unlink()
-    corruption = admin("verify-checksums", "--data-dir", data, "--format", "json").json["damage"]
-    assert [one["path"] for one in corruption] == [str(segments[2])]
-    assert "continues entry" in corruption[0]["message"]
+
+    # The segment after the missing one is reported.
+    [corruption] = admin("verify-checksums", "--data-dir", data, "--format", "json").json["damage"]
+    assert corruption["path"] == str(segments[2])
+    assert "continues entry" in corruption["message"]
+
     segments[2].write_bytes(segments[2].read_bytes()[:-10])
-    assert admin("verify-checksums", "--data-dir", data).code == 5
+    assert admin("verify-checksums", "--data-dir", data).code == Corrupt.exit_code
 
 
 def test_a_log_that_ends_below_the_sync_mark_is_corruption(admin: Admin, data: Path) -> None:
     """Without its open segment a log looks like a shorter one; no checksum shows that."""
     sorted((data / "raft/wal").glob("*.wal"))[-1].unlink()
+
     ended = admin("verify-checksums", "--data-dir", data)
-    assert ended.code == 5
+    assert ended.code == Corrupt.exit_code
     assert "sync mark" in ended.out
 
 
 def test_a_table_that_is_missing(admin: Admin, data: Path) -> None:
     find(data, "store/*.table").unlink()
+
     ended = admin("verify-checksums", "--data-dir", data)
-    assert ended.code == 5
+    assert ended.code == Corrupt.exit_code
     assert "is missing" in ended.out
 
 
 def test_a_snapshot_somewhere_else(admin: Admin, data: Path, tmp_path: Path) -> None:
     copy = Path(shutil.copytree((data / "raft/snapshots/latest").resolve(), tmp_path / "copy"))
     assert admin("verify-checksums", "--snapshot", copy).code == 0
+
     flip(find(copy, "*.table"), 30)
-    assert admin("verify-checksums", "--snapshot", copy).code == 5
-    assert admin("verify-checksums", "--snapshot", tmp_path / "nowhere").code == 10
+    assert admin("verify-checksums", "--snapshot", copy).code == Corrupt.exit_code
+
+    assert admin("verify-checksums", "--snapshot", tmp_path / "nowhere").code == NotFound.exit_code
 
 
 def test_a_directory_without_state(admin: Admin, tmp_path: Path) -> None:
-    assert admin("verify-checksums", "--data-dir", tmp_path).code == 10
-    assert admin("verify-checksums", "--data-dir", tmp_path / "nowhere").code == 10
+    assert admin("verify-checksums", "--data-dir", tmp_path).code == NotFound.exit_code
+    assert admin("verify-checksums", "--data-dir", tmp_path / "nowhere").code == NotFound.exit_code
 
 
 def test_unread_files_are_named(admin: Admin, data: Path) -> None:
     (data / "aside/2024-01-15T103000Z").mkdir(parents=True)
     (data / "store/notes.txt").write_text("not ours")
+
     unread = admin("verify-checksums", "--data-dir", data, "--format", "json").json["not_read"]
     assert [line.split(":")[0] for line in unread] == [f"{data}/aside", f"{data}/store/notes.txt"]
     assert "not read  " in admin("verify-checksums", "--data-dir", data).out
 
 
 # --- --content and --against --------------------------------------------------------------------------
+# --content adds a digest of the rows to the report. --against compares with a saved report or a manifest.
 
 
 @pytest.fixture
-def kept(admin: Admin, data: Path, tmp_path: Path) -> Callable[..., Path]:
-    """`kept("latest")`: a file with the output of verify-checksums --content for a published snapshot."""
+def save_report(admin: Admin, data: Path, tmp_path: Path) -> Callable[..., Path]:
+    """`save_report("latest")` saves the output of --content for that snapshot, and returns the file."""
 
-    def keep(snapshot: str) -> Path:
+    def save(snapshot: str) -> Path:
         ended = admin(
             "verify-checksums",
             *("--snapshot", data / "raft/snapshots" / snapshot, "--content", "--format", "json"),
@@ -153,19 +182,19 @@ def kept(admin: Admin, data: Path, tmp_path: Path) -> Callable[..., Path]:
         path.write_text(ended.out)
         return path
 
-    return keep
+    return save
 
 
-def older(data: Path) -> str:
-    """The id of a snapshot that is not the newest."""
+def older_snapshot_id(data: Path) -> str:
+    """Return the id of a snapshot that is not the newest."""
     latest = (data / "raft/snapshots/latest").resolve().name
     return next(
         path.name for path in sorted((data / "raft/snapshots").glob("[0-9]*-*")) if path.name != latest
     )
 
 
-def drop_a_table(data: Path) -> None:
-    """Every checksum stays right, but the newest snapshot has lost its newest table."""
+def drop_newest_table_file(data: Path) -> None:
+    """Remove the newest table file from the manifest. Rows are lost, but every checksum stays valid."""
     store = Paths(str(data)).store
     manifest = load_newest(RealDisk(), store)
     assert manifest is not None
@@ -173,72 +202,86 @@ def drop_a_table(data: Path) -> None:
 
 
 def test_rows_are_the_same_wherever_they_are_read(
-    admin: Admin, data: Path, kept: Callable[..., Path]
+    admin: Admin, data: Path, save_report: Callable[..., Path]
 ) -> None:
-    file = kept("latest")
+    file = save_report("latest")
     content = json.loads(file.read_text())["content"]
+
     ended = admin("verify-checksums", "--data-dir", data, "--content", "--format", "json")
-    assert (ended.code, ended.json["content"]) == (0, content)
-    assert content["rows"] == 7
+    assert ended.code == 0
+    assert ended.json["content"] == content
+    assert content["rows"] == ROWS_IN_LATEST_SNAPSHOT
+
     for source in (("--data-dir", data), ("--snapshot", data / "raft/snapshots/latest")):
-        same = admin("verify-checksums", *source, "--against", file)
-        assert same.code == 0, same.err
-        assert f"7 rows as of index {content['index']}" in same.out
+        compared = admin("verify-checksums", *source, "--against", file)
+        assert compared.code == 0, compared.err
+        assert f"{ROWS_IN_LATEST_SNAPSHOT} rows as of index {content['index']}" in compared.out
 
 
 def test_other_rows_at_the_same_index_are_corruption_that_checksums_miss(
-    admin: Admin, data: Path, kept: Callable[..., Path]
+    admin: Admin, data: Path, save_report: Callable[..., Path]
 ) -> None:
-    file, manifest = kept("latest"), data / "raft/snapshots/latest/manifest"
+    file = save_report("latest")
+    manifest = data / "raft/snapshots/latest/manifest"
     assert admin("verify-checksums", "--data-dir", data, "--against", manifest).code == 0
-    drop_a_table(data)
+
+    # The checksums do not show that rows are lost.
+    drop_newest_table_file(data)
     assert admin("verify-checksums", "--data-dir", data).code == 0
-    rows = admin("verify-checksums", "--data-dir", data, "--against", file)
-    assert rows.code == 5
-    assert "7 rows" in rows.err
-    assert rows.err.count("\n") == 1
-    layout = admin("verify-checksums", "--data-dir", data, "--against", manifest)
-    assert layout.code == 5
-    assert "layout digest" in layout.err
+
+    # The comparison with the saved report shows it, and so does that with the manifest.
+    against_report = admin("verify-checksums", "--data-dir", data, "--against", file)
+    assert against_report.code == Corrupt.exit_code
+    assert f"{ROWS_IN_LATEST_SNAPSHOT} rows" in against_report.err
+    assert against_report.err.count("\n") == 1
+    against_manifest = admin("verify-checksums", "--data-dir", data, "--against", manifest)
+    assert against_manifest.code == Corrupt.exit_code
+    assert "layout digest" in against_manifest.err
 
 
-def test_another_index_cannot_be_compared(admin: Admin, data: Path, kept: Callable[..., Path]) -> None:
-    other = admin("verify-checksums", "--data-dir", data, "--against", kept(older(data)))
-    assert other.code == 9
-    assert "different points in time" in other.err
+def test_another_index_cannot_be_compared(admin: Admin, data: Path, save_report: Callable[..., Path]) -> None:
+    refused = admin("verify-checksums", "--data-dir", data, "--against", save_report(older_snapshot_id(data)))
+    assert refused.code == RefusedByState.exit_code
+    assert "different points in time" in refused.err
+
     latest = data / "raft/snapshots/latest"
-    manifest = data / "raft/snapshots" / older(data) / "manifest"
+    manifest = data / "raft/snapshots" / older_snapshot_id(data) / "manifest"
     missing = admin("verify-checksums", "--snapshot", latest, "--against", manifest)
-    assert missing.code == 10
+    assert missing.code == NotFound.exit_code
     assert latest.resolve().name in missing.err
 
 
-@pytest.mark.parametrize(
-    ("content", "code"), [(b"hello", 2), (b"{}", 2), (b"[1]", 2), (b'{"index": 7, "content_digest": "x"}', 2)]
-)
-def test_a_kept_file_that_names_no_state(
-    admin: Admin, data: Path, tmp_path: Path, content: bytes, code: int
-) -> None:
+@pytest.mark.parametrize("content", [b"hello", b"{}", b"[1]", b'{"index": 7, "content_digest": "x"}'])
+def test_a_kept_file_that_names_no_state(admin: Admin, data: Path, tmp_path: Path, content: bytes) -> None:
     file = tmp_path / "kept"
     file.write_bytes(content)
-    assert admin("verify-checksums", "--data-dir", data, "--against", file).code == code
-    assert admin("verify-checksums", "--data-dir", data, "--against", tmp_path / "nowhere").code == 10
+
+    assert admin("verify-checksums", "--data-dir", data, "--against", file).code == BadInput.exit_code
+    assert (
+        admin("verify-checksums", "--data-dir", data, "--against", tmp_path / "nowhere").code
+        == NotFound.exit_code
+    )
 
 
 def test_a_kept_manifest_that_is_corrupt(admin: Admin, data: Path, tmp_path: Path) -> None:
     file = Path(shutil.copy(data / "raft/snapshots/latest/manifest", tmp_path / "manifest"))
     flip(file, 40)
+
     ended = admin("verify-checksums", "--data-dir", data, "--against", file)
-    assert (ended.code, ended.out) == (5, "")
+
+    assert ended.code == Corrupt.exit_code
+    assert ended.out == ""
     assert str(file) in ended.err
 
 
 def test_a_restore_is_compared_with_its_report_and_its_source(
-    admin: Admin, archive: Path, tmp_path: Path, kept: Callable[..., Path]
+    admin: Admin, archive: Path, tmp_path: Path, save_report: Callable[..., Path]
 ) -> None:
-    file = kept("latest")
+    # Restore to the index of the latest snapshot.
+    file = save_report("latest")
     index = json.loads(file.read_text())["content"]["index"]
-    target, report = tmp_path / "restored", tmp_path / "report.json"
+    target = tmp_path / "restored"
+    report = tmp_path / "report.json"
     done = admin(
         "wal-replay",
         *("--wal-dir", archive, "--until-index", index, "--node-id", "n1", "--data-dir", target),
@@ -246,14 +289,18 @@ def test_a_restore_is_compared_with_its_report_and_its_source(
     )
     assert done.code == 0, done.err
     report.write_text(done.out)
-    for known in (file, report):
-        assert admin("verify-checksums", "--data-dir", target, "--against", known).code == 0
-    drop_a_table(target)
+
+    # The result matches the report of the snapshot, and that of the restore.
+    for reference in (file, report):
+        assert admin("verify-checksums", "--data-dir", target, "--against", reference).code == 0
+
+    # Without --against, --content compares with what the restore has noted in raft/restored.
+    drop_newest_table_file(target)
     assert admin("verify-checksums", "--data-dir", target).code == 0
-    noted = admin("verify-checksums", "--data-dir", target, "--content")
-    assert noted.code == 5
-    assert "raft/restored" in noted.out
-    assert "restore --again" in noted.out
+    content_check = admin("verify-checksums", "--data-dir", target, "--content")
+    assert content_check.code == Corrupt.exit_code
+    assert "raft/restored" in content_check.out
+    assert "restore --again" in content_check.out
 
 
 # --- a repository -------------------------------------------------------------------------------------
@@ -270,23 +317,28 @@ def repo(data: Path, archive: Path, tmp_path: Path) -> Path:
 
 def test_an_intact_repository(admin: Admin, repo: Path) -> None:
     ended = admin("verify-checksums", "--repo", repo, "--content", "--format", "json")
+
     assert ended.code == 0, ended.out
     assert ended.json["scope"]["log"]["files"] == len(list((repo / "wal").glob("*.wal")))
-    assert [one["content"]["rows"] for one in ended.json["snapshots"]] == [7, 3, 0]
+    rows_per_snapshot = [snapshot["content"]["rows"] for snapshot in ended.json["snapshots"]]
+    assert rows_per_snapshot == [ROWS_IN_LATEST_SNAPSHOT, 3, 0]
     assert ended.json["damage"] == ended.json["problems"] == []
 
 
 @pytest.mark.parametrize("pattern", ["wal/*.wal", "snapshots/*-*/*.table", "snapshots/*-*/manifest"])
 def test_corruption_in_a_repository(admin: Admin, repo: Path, pattern: str) -> None:
     flip(find(repo, pattern), 40)
+
     ended = admin("verify-checksums", "--repo", repo, "--format", "json")
-    assert ended.code == 5
-    assert all(one["remedy"] for one in ended.json["damage"])
+
+    assert ended.code == Corrupt.exit_code
+    assert ended.json["damage"]
+    assert all(corruption["remedy"] for corruption in ended.json["damage"])
     assert "PROBLEM" in admin("verify-checksums", "--repo", repo).out
 
 
 @pytest.mark.parametrize(
-    ("pattern", "what"),
+    ("pattern", "message"),
     [
         ("wal/*.wal", "is a FIFO, and no file"),
         ("wal/*.history", "is a FIFO, and no file"),
@@ -295,21 +347,28 @@ def test_corruption_in_a_repository(admin: Admin, repo: Path, pattern: str) -> N
         ("snapshots/[1-9]*-*", "is not a directory"),
     ],
 )
-def test_a_fifo_in_a_repository(admin: Admin, repo: Path, pattern: str, what: str) -> None:
+def test_a_fifo_in_a_repository(admin: Admin, repo: Path, pattern: str, message: str) -> None:
     path = find(repo, pattern)
-    shutil.rmtree(path) if path.is_dir() else path.unlink()
+    if path.is_dir():
+        shutil.rmtree(path)
+    else:
+        path.unlink()
     os.mkfifo(path)
+
     ended = admin("verify-checksums", "--repo", repo, "--format", "json")
-    assert ended.code == 5
-    assert any(what in one["message"] for one in ended.json["damage"]), ended.out
+
+    assert ended.code == Corrupt.exit_code
+    assert any(message in corruption["message"] for corruption in ended.json["damage"]), ended.out
 
 
 def test_a_snapshot_without_its_manifest_in_a_repository(admin: Admin, repo: Path) -> None:
     """Bug: one such directory ended the whole report, without a word about the log or other snapshots."""
     manifest = find(repo, "snapshots/[1-9]*-*/manifest")
     manifest.unlink()
+
     ended = admin("verify-checksums", "--repo", repo, "--format", "json")
-    assert ended.code == 5
+
+    assert ended.code == Corrupt.exit_code
     [corruption] = ended.json["damage"]
     assert corruption["path"] == str(manifest.parent)
     assert "its manifest is missing" in corruption["message"]
@@ -319,52 +378,67 @@ def test_a_snapshot_without_its_manifest_in_a_repository(admin: Admin, repo: Pat
 
 def test_a_repository_that_holds_nothing(admin: Admin, tmp_path: Path) -> None:
     """Bug: a missing mount passed: 0 files, no damage."""
-    for below in ("wal", "snapshots"):
-        repo = tmp_path / below
-        (repo / below).mkdir(parents=True)
+    for subdirectory in ("wal", "snapshots"):
+        repo = tmp_path / subdirectory
+        (repo / subdirectory).mkdir(parents=True)
         ended = admin("verify-checksums", "--repo", repo)
-        assert (ended.code, ended.out) == (10, "")
-        assert str(repo / below) in ended.err
+        assert ended.code == NotFound.exit_code
+        assert ended.out == ""
+        assert str(repo / subdirectory) in ended.err
 
 
 def test_a_repository_that_has_lost_the_log_of_its_snapshots(admin: Admin, repo: Path) -> None:
     """Bug: the answer was `no damage`, although a restore to the end is refused."""
     for path in (repo / "wal").iterdir():
         path.unlink()
+
     ended = admin("verify-checksums", "--repo", repo)
-    assert ended.code == 10
+
+    assert ended.code == NotFound.exit_code
     assert "holds no log" in ended.out
     assert "is it mounted" in ended.out
-    assert admin("wal-verify", "--repo", repo).code == 10
+    assert admin("wal-verify", "--repo", repo).code == NotFound.exit_code
 
 
 def test_a_repository_that_cannot_be_restored_to_its_end_fails(admin: Admin, repo: Path) -> None:
     """Bug: the log after the only snapshot was missing, and both commands exited with 0."""
-    segments = sorted((repo / "wal").glob("*.wal"))
-    newest = int(segments[-1].stem.split("-")[2]) - 1
-    for path in segments[:-1]:
+
+    def index_of(snapshot: Path) -> int:
+        return int(snapshot.name.split("-")[0])
+
+    # Keep only the last segment.
+    *earlier_segments, last_segment = sorted((repo / "wal").glob("*.wal"))
+    last_missing_index = int(last_segment.stem.split("-")[2]) - 1
+    for path in earlier_segments:
         path.unlink()
+
+    # Keep only a snapshot that lies before the end of the missing log.
     for path in (repo / "snapshots").glob("*-*"):
-        if int(path.name.split("-")[0]) >= newest or path.name.startswith("0-"):
+        if index_of(path) >= last_missing_index or index_of(path) == 0:
             shutil.rmtree(path)
-    (kept,) = (int(path.name.split("-")[0]) for path in (repo / "snapshots").glob("*-*"))
-    wanted = admin("wal-replay", "--repo", repo, "--until", "latest", "--dry-run")
-    assert wanted.code == 4
+    [snapshot] = (repo / "snapshots").glob("*-*")
+    gap = f"{index_of(snapshot) + 1}..{last_missing_index}"
+
+    assert admin("wal-replay", "--repo", repo, "--until", "latest", "--dry-run").code == ArchiveGap.exit_code
     for name in ("verify-checksums", "wal-verify"):
         ended = admin(name, "--repo", repo)
-        assert ended.code == 4 and f"{kept + 1}..{newest}" in ended.out, ended.out
+        assert ended.code == ArchiveGap.exit_code, ended.out
+        assert gap in ended.out, ended.out
 
 
 def test_a_gap_in_a_repository(admin: Admin, repo: Path) -> None:
     sorted((repo / "wal").glob("*.wal"))[1].unlink()
-    assert admin("verify-checksums", "--repo", repo).code == 4
+    assert admin("verify-checksums", "--repo", repo).code == ArchiveGap.exit_code
 
 
 def test_locations_exclude_each_other(
-    admin: Admin, repo: Path, data: Path, kept: Callable[..., Path]
+    admin: Admin, repo: Path, data: Path, save_report: Callable[..., Path]
 ) -> None:
-    assert admin("verify-checksums", "--repo", repo, "--data-dir", data).code == 2
-    assert admin("verify-checksums", "--repo", repo, "--against", kept("latest")).code == 2
+    assert admin("verify-checksums", "--repo", repo, "--data-dir", data).code == BadInput.exit_code
+    assert (
+        admin("verify-checksums", "--repo", repo, "--against", save_report("latest")).code
+        == BadInput.exit_code
+    )
 
 
 # --- running nodes ------------------------------------------------------------------------------------
@@ -373,11 +447,13 @@ def test_locations_exclude_each_other(
 @pytest.mark.integration
 def test_a_directory_that_a_server_holds(online: Admin, admin: Admin, server: Server, data: Path) -> None:
     online("put", "t", "held", "1")
+
     held = online("verify-checksums", "--data-dir", server.data, "--format", "json")
-    assert (held.code, held.json["in_use_by"]) == (0, server.process.pid)
-    assert (
-        f"in use by process {server.process.pid}" in online("verify-checksums", "--data-dir", server.data).out
-    )
+    assert held.code == 0
+    assert held.json["in_use_by"] == server.process.pid
+    text = online("verify-checksums", "--data-dir", server.data).out
+    assert f"in use by process {server.process.pid}" in text
+
     assert admin("verify-checksums", "--data-dir", data, "--format", "json").json["in_use_by"] is None
 
 
@@ -393,18 +469,24 @@ def test_a_running_node_reads_its_own_files(
     online("put", "t", "online", "1")
     online("snapshot")
     (tmp_path / "stats").write_text(online("stats", "--format", "json").out)
+
+    # The node reads all but its open segment, and has the same digest as in its statistics.
     ended = verify_node(admin, server, "--content", "--format", "json")
-    assert (ended.code, ended.json["damage"]) == (0, [])
+    assert ended.code == 0
+    assert ended.json["damage"] == []
     assert ended.json["scope"]["log"]["files"]
     assert ended.json["scope"]["tables"]["bytes"]
     assert len(ended.json["not_read"]) == 1  # the open segment
     stats = json.loads((tmp_path / "stats").read_text())
     assert ended.json["content"]["content_digest"] == stats["content_digest"]
+
+    # The saved statistics and the manifest can be compared, until the next write.
     assert verify_node(admin, server, "--against", tmp_path / "stats").code == 0
     latest = server.data / "raft/snapshots/latest/manifest"
     assert verify_node(admin, server, "--against", latest).code == 0
     online("put", "t", "online", "2")
-    assert verify_node(admin, server, "--against", tmp_path / "stats").code == 9
+    assert verify_node(admin, server, "--against", tmp_path / "stats").code == RefusedByState.exit_code
+
     assert online("verify-checksums", "--data-dir", server.data).code == 0
     assert online("verify-checksums").out.splitlines()[0] == server.admin_url
 
@@ -418,11 +500,14 @@ def test_corruption_below_a_running_node(admin: Admin, tmp_path: Path) -> None:
         for number in range(100):
             assert admin("put", "t", f"k{number}", number, "--admin", server.admin_url).code == 0
         assert admin("snapshot", "--admin", server.admin_url).code == 0
+
+        # Corrupt a table file.
         table = find(server.data, "store/*.table")
         flip(table, 30)
         ended = verify_node(admin, server, "--format", "json")
-        assert ended.code == 5
-        reported = {one["path"]: one for one in ended.json["damage"]}[str(table)]
+
+        assert ended.code == Corrupt.exit_code
+        reported = {corruption["path"]: corruption for corruption in ended.json["damage"]}[str(table)]
         assert (reported["outcome"], reported["offset"]) == ("unrepaired", 8)
         assert reported["remedy"]
         text = verify_node(admin, server).out
@@ -430,7 +515,8 @@ def test_corruption_below_a_running_node(admin: Admin, tmp_path: Path) -> None:
         assert re.search(r"^since     20\d\d-\S+Z$", text, re.MULTILINE)
     finally:
         server.stop()
-    assert verify_node(admin, server).code == 8
+
+    assert verify_node(admin, server).code == Unavailable.exit_code
 
 
 @pytest.mark.integration
@@ -441,13 +527,17 @@ def test_a_file_that_a_running_node_cant_read(admin: Admin, tmp_path: Path) -> N
     try:
         assert admin("put", "t", "k", 1, "--admin", server.admin_url).code == 0
         assert admin("snapshot", "--admin", server.admin_url).code == 0
+
+        # Make a table file unreadable.
         table = find(server.data, "store/*.table")
         table.rename(tmp_path / "kept")
         table.symlink_to("/proc/self/mem")  # reading it gives EIO: the test needs no broken disk
         ended = verify_node(admin, server)
-        assert ended.code == 5
+        assert ended.code == Corrupt.exit_code
         assert f"{table}: can't be read" in ended.out
         assert "no corruption" not in ended.out
+
+        # With the file back in place, the check passes.
         table.unlink()
         (tmp_path / "kept").rename(table)
         assert verify_node(admin, server).code == 0

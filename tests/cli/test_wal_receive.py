@@ -1,4 +1,7 @@
-"""`wal-receive` as a program, on a cluster with TLS and tokens."""
+"""`neumann-admin wal-receive` streams the log of a cluster with TLS and tokens, and survives an outage.
+
+It writes the newest entries to `*.part` files in the archive.
+"""
 
 import os
 
@@ -21,12 +24,16 @@ def test_it_warns_without_a_leader_and_then_continues(tmp_path):
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
         survivor, *others = cluster.members
+
+        # Without a quorum, the receiver warns.
         for member in others:
             member.kill()
         command = [BIN / "neumann-admin", "wal-receive", archive, "--quiet", "--status-interval", "0"]
         receiver = Process("wal-receive", command, tmp_path / "output", {**os.environ, **survivor.environ})
         try:
             receiver.wait_until(lambda: "warning:" in receiver.log_tail(), 60, "warning")
+
+            # Once the other nodes are back, it receives new writes.
             cluster.start()
             survivor.must_request("PUT", "/kv/t/k", "after the outage")
             receiver.wait_until(has_received, 60, "up to date")

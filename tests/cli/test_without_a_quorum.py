@@ -1,4 +1,7 @@
-"""What the only node that runs after a crash still knows, and what it does not."""
+"""After a crash of all nodes, a single restarted node still guards the repository and advises the operator.
+
+It has no quorum and no leader, so it knows only what is on its own disk. `Cluster` runs three real servers.
+"""
 
 import pytest
 
@@ -13,7 +16,7 @@ pytestmark = pytest.mark.integration
 
 
 def restart_alone(cluster, survivor):
-    """Crash all nodes, start this one, and return the names of its metrics."""
+    """Kill all nodes, start `survivor` again, and return the names of its metrics."""
     for member in cluster.running():
         member.kill()
     survivor.start()
@@ -30,24 +33,33 @@ def test_a_survivor_guards_the_repository_and_reports_no_lag_of_zero(tmp_path, m
         cluster.wait_voters(3)
         survivor = cluster.leader()
 
-        def admin(*words):
+        def exit_code_of(*words):
             return run_admin(words, survivor.environ, monkeypatch).code
 
-        assert admin("backup") == 0
-        kept = set(segment_files(f"{repo}/wal"))
+        # After a backup, one row is archived and another is not.
+        assert exit_code_of("backup") == 0
+        earlier_segments = set(segment_files(f"{repo}/wal"))
         survivor.must_request("PUT", "/kv/t/k", "archived")
         survivor.must_request("POST", "/admin/archive/flush")
         survivor.must_request("POST", "/admin/snapshot")
         survivor.must_request("PUT", "/kv/t/k", "only on the nodes")
-        assert not any(name.startswith("neumann_archive_lag") for name in restart_alone(cluster, survivor))
 
-        assert admin("timeline-retire", survivor.status()["timeline"]) == RefusedByState.exit_code
-        for segment in set(segment_files(f"{repo}/wal")) - kept:
+        # The survivor cannot know the lag of the archive, so it reports none.
+        metrics = restart_alone(cluster, survivor)
+        assert metrics
+        assert not any(name.startswith("neumann_archive_lag") for name in metrics)
+
+        # Its own timeline cannot be retired.
+        assert exit_code_of("timeline-retire", survivor.status()["timeline"]) == RefusedByState.exit_code
+
+        # It knows how far the log was archived, so the commands notice that the newest segments are gone.
+        for segment in set(segment_files(f"{repo}/wal")) - earlier_segments:
             segment.unlink()
         preview = "restore", "--until", "latest", "--dry-run", "--data-dir", tmp_path / "new"
-        assert admin(*preview) == ArchiveGap.exit_code
+        assert exit_code_of(*preview) == ArchiveGap.exit_code
         (tmp_path / "link").symlink_to(repo)
-        assert admin("verify", "--repo", tmp_path / "link") == ArchiveGap.exit_code
+        assert exit_code_of("verify", "--repo", tmp_path / "link") == ArchiveGap.exit_code
+
     assert neumann.Repository(repo).verify("quick").known_losses
 
 
@@ -71,9 +83,12 @@ def test_status_prints_one_recovery_step_to_a_line(tmp_path, admin):
         summary = admin("status", "--admin", survivor.admin_url).out
         details = admin("cluster-status", "--admin", survivor.admin_url).out
 
+    # `status` prints the remedy as steps, and `cluster-status` as one line.
     first, *_, condition, stop, restore, start = map(str.strip, summary.partition("remedy:")[2].splitlines())
     assert first.startswith("start n2 at ")
-    assert (condition, stop, start) == ("if n2, n3 are permanently lost:", "stop n1", "start n1")
+    assert condition == "if n2, n3 are permanently lost:"
+    assert stop == "stop n1"
+    assert start == "start n1"
     assert restore.startswith(f"on n1: neumann-admin restore --repo '{repo}' ")
     assert f"; {restore.removeprefix('on n1: ')} on n1; " in remedy
     assert details.splitlines()[-1] == f"remedy: {remedy}"
