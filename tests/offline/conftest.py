@@ -1,4 +1,4 @@
-"""The fixtures that these tests share with those of backups."""
+"""Provides `location`, from the backup tests: an empty repository on each backend in turn."""
 
 from tests.backup.conftest import location
 

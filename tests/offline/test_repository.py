@@ -1,4 +1,9 @@
-"""The public Python API: `db.backup` and `neumann.Repository`, on every backend."""
+"""The public Python API for backups: `db.backup` and `neumann.Repository`.
+
+`Repository.open_at` reads the rows at a past point, and `Repository.restore` builds a data directory from
+them. The fixture `location` is an empty repository on each backend in turn, and `admin(*words)` runs
+`neumann-admin`.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +15,7 @@ import subprocess
 import sys
 from datetime import UTC, datetime, timedelta, timezone
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -21,6 +27,7 @@ from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
+# A program that uses the whole API. Its arguments are the repository, and the packages to hide from it.
 EXAMPLE = """
 import asyncio, sys
 from datetime import UTC, datetime
@@ -36,17 +43,23 @@ async def main(location):
         backup = await db.backup(location, name="before-upgrade")
         await db.delete("cities", "berlin")
         later = await db.backup(location)
-    assert (backup.rows, later.rows) == (1, 0) and backup.time_ns < later.time_ns
+    assert (backup.rows, later.rows) == (1, 0)
+    assert backup.time_ns < later.time_ns
 
+    # List and verify the backups.
     repo = neumann.Repository(location)
-    assert [(one.id, one.name, one.verified) for one in repo.list().backups] == [
+    assert [(listed.id, listed.name, listed.verified) for listed in repo.list().backups] == [
         (later.id, "", False), (backup.id, "before-upgrade", False)
     ]
     assert repo.list().timelines[0].windows
     for depth in ("quick", "full", "restore"):
         report = repo.verify(depth=depth)
-        assert report.ok and not report.problems and report.skipped, report
+        assert report.ok, report
+        assert not report.problems, report
+        assert report.skipped, report
     assert repo.list().backups[0].verified
+
+    # Read the deleted row in the earlier backup, and restore it.
     with repo.open_at(until_name="before-upgrade") as past:
         assert past.get("cities", "berlin").value == {"country": "DE"}
     assert repo.restore("newest", until="latest").rows == 0
@@ -55,12 +68,15 @@ async def main(location):
         assert (await db.get("cities", "berlin")).value == {"country": "DE"}
         await db.put("cities", "bonn", 1)
 
+    # Expire, pin, copy and delete.
     assert not repo.expire(confirm=False).deleted
     repo.pin(backup.id)
     copy = neumann.Repository("copy")
-    assert not repo.copy_to(copy).problems and copy.verify().ok
+    assert not repo.copy_to(copy).problems
+    assert copy.verify().ok
     repo.delete(backup.id, force=True)
-    assert [one.id for one in repo.list().backups] == [later.id] and repo.verify().ok
+    assert [listed.id for listed in repo.list().backups] == [later.id]
+    assert repo.verify().ok
 
 
 asyncio.run(main(sys.argv[1]))
@@ -72,27 +88,36 @@ def test_the_example(location: str, tmp_path: Path) -> None:
     """A directory needs only the base dependencies. The blocking calls run inside an event loop."""
     (tmp_path / "copy").mkdir()
     extras = ["click", "aiohttp", "prometheus_client", "apsw", "botocore", "cryptography"]
-    command = [
-        sys.executable,
-        "-W",
-        "error",
-        "-c",
-        EXAMPLE,
-        location,
-        *(extras if location[0] == "/" else ()),
-    ]
+    hidden_packages = extras if location.startswith("/") else []
+    command = [sys.executable, "-W", "error", "-c", EXAMPLE, location, *hidden_packages]
+
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
+
     assert done.returncode == 0, done.stderr
+
+
+class History(NamedTuple):
+    """A repository, its backup `five`, and a time between that backup and the next write."""
+
+    repo: neumann.Repository
+    backup: object
+    between: datetime
 
 
 @pytest.fixture(scope="module")
 def history(tmp_path_factory):
-    """A repository with a log: five rows, the backup `five`, a time, the deletion of two rows, and a row."""
+    """A repository with the log of a real server, which did this:
+
+    1. It put the rows a to e of table t, and took the backup `five`.
+    2. It deleted a, and named the restore point `four`.
+    3. It deleted b, put the row u/k, and took a backup that is also named `four`.
+    """
     root = tmp_path_factory.mktemp("history")
     (root / "repo/wal").mkdir(parents=True)
     server = Server(root / "server")
     server.config.write_text(server.config.read_text().replace(str(server.archive), f"{root}/repo/wal"))
     server.start("--bootstrap")
+
     with neumann.sync.connect(server.address) as db:
         for key in "abcde":
             db.put("t", key, {"n": ord(key), "raw": b"\0"})
@@ -103,10 +128,11 @@ def history(tmp_path_factory):
         db.delete("t", "b")
         db.put("u", "k", 1)
         db.backup(root / "repo", name="four")
+
     assert server.stop() == 0
     assert backup.archived
     assert backup.has_log
-    return neumann.Repository(root / "repo"), backup, between
+    return History(neumann.Repository(root / "repo"), backup, between)
 
 
 @pytest.fixture
@@ -115,29 +141,39 @@ def admin(monkeypatch):
 
 
 def keys(rows) -> str:
+    """Return the one-letter keys of the rows as one string."""
     return "".join(row.key for row in rows)
 
 
 def test_reading_the_past(history, tmp_path: Path, monkeypatch) -> None:
     repo, backup, between = history
     monkeypatch.setenv("TMPDIR", str(tmp_path))
+
+    # Read at a time that is given in another zone. No temporary file is visible.
     with repo.open_at(until=between.astimezone(timezone(timedelta(hours=-7)))) as past:
         assert not list(tmp_path.iterdir())
-        assert (past.tables(), keys(past.scan("t")), past.get("u", "k")) == (["t"], "abcde", None)
+        assert past.tables() == ["t"]
+        assert keys(past.scan("t")) == "abcde"
+        assert past.get("u", "k") is None
         assert keys(past.scan("t", start="b", stop="e", reverse=True, limit=2)) == "dc"
         assert keys(past.scan("t", prefix="c")) == "c"
-        assert past.query("SELECT SUM(n) FROM t WHERE key < ?", ["c"]).rows == [(195,)]
-    with pytest.raises(errors.BadInput):
+        assert past.query("SELECT SUM(n) FROM t WHERE key < ?", ["c"]).rows == [(ord("a") + ord("b"),)]
+    with pytest.raises(errors.BadInput):  # It is closed.
         past.get("t", "a")
+
     with repo.open_at("latest") as past:
-        assert (past.tables(), keys(past.scan("t")), past.get("t", "a")) == (["t", "u"], "cde", None)
+        assert past.tables() == ["t", "u"]
+        assert keys(past.scan("t")) == "cde"
+        assert past.get("t", "a") is None
+
     with repo.open_at(until_name=backup.id) as past:
         assert past.time_ns == backup.time_ns
 
 
 def test_a_restore_point_has_precedence_over_a_backup_of_its_name(history, admin, tmp_path: Path) -> None:
-    repo = history[0]
+    repo = history.repo
     assert keys(repo.open_at(until_name="four").scan("t")) == "bcde"
+
     words = ("--repo", repo.location, "--data-dir", tmp_path, "--node-id", "n", "--format", "json")
     assert admin("backup-restore", "four", *words).json["restored"]["rows"] == 4
     assert keys(repo.open_at(until_name="five").scan("t")) == "abcde"
@@ -145,24 +181,34 @@ def test_a_restore_point_has_precedence_over_a_backup_of_its_name(history, admin
 
 
 def test_the_commands_read_the_past(history, admin) -> None:
-    past = ("--repo", history[0].location, "--until-name", "five")
-    assert admin("get", "t", "a", *past).json == {"n": 97, "raw": {"$bytes": "AA=="}}
+    past = ("--repo", history.repo.location, "--until-name", "five")
+    assert admin("get", "t", "a", *past).json == {"n": ord("a"), "raw": {"$bytes": "AA=="}}
     assert admin("get", "u", "k", *past).code == errors.NotFound.exit_code
     scanned = admin("scan", "t", "--reverse", "--limit", "2", *past).out
     assert [line[0] for line in scanned.splitlines()] == ["e", "d"]
     assert admin("query", "SELECT COUNT(*) FROM t", *past, "--format", "json").json["rows"] == [[5]]
+
     assert admin("get", "t", "a", "--stale", *past).code == errors.BadInput.exit_code
-    assert admin("get", "t", "a", *past[:2], "--until-index", "0").code == errors.NotFound.exit_code
+    at_the_start = ("--repo", history.repo.location, "--until-index", "0")
+    assert admin("get", "t", "a", *at_the_start).code == errors.NotFound.exit_code
 
 
 def test_a_dry_run_and_a_repetition_change_nothing(history, tmp_path: Path) -> None:
     repo, backup, between = history
+
     planned = repo.restore(tmp_path / "data", until=between, dry_run=True)
-    assert (planned.dry_run, planned.base, planned.rows) == (True, backup.id, None)
+    assert planned.dry_run is True
+    assert planned.base == backup.id
+    assert planned.rows is None
     assert not list(tmp_path.iterdir())
+
     done = repo.restore(tmp_path / "data", until=between, node_id="x", as_new_cluster=True)
-    assert (done.index, done.rows, done.already) == (planned.index, 5, False)
+    assert done.index == planned.index
+    assert done.rows == 5
+    assert done.already is False
     assert repo.restore(tmp_path / "data", until=between, as_new_cluster=True).already
+
+    # While the restored store is open, no restore may replace it.
     with neumann.sync.open(str(tmp_path / "data"), node_id="x") as db:
         assert keys(db.scan("t")) == "abcde"
         with pytest.raises(errors.InUse):
@@ -172,29 +218,30 @@ def test_a_dry_run_and_a_repetition_change_nothing(history, tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("target", "error"),
     [
-        ({}, errors.BadInput),
-        ({"until": datetime(2024, 1, 15)}, errors.BadInput),
-        ({"until": 5.0}, errors.BadInput),
-        ({"until": True}, errors.BadInput),
-        ({"until": "six"}, errors.BeyondArchive),
-        ({"until": "latest", "until_index": 3}, errors.BadInput),
-        ({"until_name": "five", "exclusive": True}, errors.BadInput),
-        ({"until_name": "six"}, errors.BeyondArchive),
-        ({"until": "3 weeks ago"}, errors.BeyondArchive),
+        pytest.param({}, errors.BadInput, id="no target"),
+        pytest.param({"until": datetime(2024, 1, 15)}, errors.BadInput, id="time without a zone"),
+        pytest.param({"until": 5.0}, errors.BadInput, id="a float"),
+        pytest.param({"until": True}, errors.BadInput, id="a boolean"),
+        pytest.param({"until": "six"}, errors.BeyondArchive, id="unknown name as until"),
+        pytest.param({"until": "latest", "until_index": 3}, errors.BadInput, id="two targets"),
+        pytest.param({"until_name": "five", "exclusive": True}, errors.BadInput, id="exclusive of a backup"),
+        pytest.param({"until_name": "six"}, errors.BeyondArchive, id="unknown name"),
+        pytest.param({"until": "3 weeks ago"}, errors.BeyondArchive, id="before the log"),
     ],
 )
 def test_a_bad_target_changes_nothing(history, tmp_path: Path, target, error) -> None:
     with pytest.raises(error):
-        history[0].restore(tmp_path / "data", **target)
+        history.repo.restore(tmp_path / "data", **target)
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize("caught", [errors.BadInput, errors.BeyondArchive])
 def test_a_mistyped_time_raises_the_error_of_every_release(history, tmp_path: Path, caught) -> None:
+    """It raised BadInput until 0.5.0, and BeyondArchive in 0.6.0. Programs may catch either."""
     with pytest.raises(caught, match="T10:30:00Z"):
-        history[0].open_at("2024-01-15")
+        history.repo.open_at("2024-01-15")
     with pytest.raises(caught, match="T10:30:00Z"):
-        history[0].restore(tmp_path / "data", until="yesterday")
+        history.repo.restore(tmp_path / "data", until="yesterday")
 
 
 def test_failures_are_errors_of_neumann(history, tmp_path: Path) -> None:
@@ -204,20 +251,27 @@ def test_failures_are_errors_of_neumann(history, tmp_path: Path) -> None:
         neumann.Repository(tmp_path).verify()
     (tmp_path / "file").touch()
     with pytest.raises(errors.NeumannError):
-        history[0].restore(tmp_path / "file/data", until="latest")
+        history.repo.restore(tmp_path / "file/data", until="latest")
 
 
 def test_the_process_is_left_as_it_is(history, tmp_path: Path) -> None:
-    def process() -> object:
+    def process_settings() -> object:
         handlers = [signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)]
         return gc.isenabled(), os.nice(0), os.sched_getscheduler(0), handlers
 
-    before, seen = process(), []
-    history[0].restore(tmp_path, until_name="four", progress=lambda done, total: seen.append(process()))
-    assert history[0].verify("restore", record=False, progress=lambda done, total: seen.append(process())).ok
+    before = process_settings()
+    seen = []
+
+    history.repo.restore(
+        tmp_path, until_name="four", progress=lambda done, total: seen.append(process_settings())
+    )
+    assert history.repo.verify(
+        "restore", record=False, progress=lambda done, total: seen.append(process_settings())
+    ).ok
+
     assert len(seen) > 1
-    assert all(during == before for during in [*seen, process()])
-    assert not history[0].list().checks
+    assert all(during == before for during in [*seen, process_settings()])
+    assert not history.repo.list().checks
 
 
 async def test_a_cancelled_backup_stops_and_leaves_no_corruption(tmp_path: Path) -> None:
@@ -233,9 +287,12 @@ async def test_a_cancelled_backup_stops_and_leaves_no_corruption(tmp_path: Path)
         def progress(done: int, total: int) -> None:
             asyncio.run_coroutine_threadsafe(cancel(), loop).result()
 
+        # The backup is cancelled at its first report of progress.
         task = asyncio.create_task(db.backup(tmp_path / "repo", name="cancelled", progress=progress))
         with pytest.raises(asyncio.CancelledError):
             await task
+
+        # The store continues to work. The cancelled backup's thread ends before the repository is checked.
         await db.put("t", "l", 1)
         assert (await db.backup(tmp_path / "repo")).rows == 2
         await loop.shutdown_default_executor()

@@ -15,6 +15,7 @@ pytestmark = pytest.mark.integration
 
 READERS = {"open_at", "diff", "history"}
 """These return an open reader or an iterator."""
+# A call of each other public method. A new method fails the test until it is added here.
 CALLS = {
     "list": lambda repo: repo.list(),
     "verify": lambda repo: repo.verify("restore"),
@@ -25,6 +26,7 @@ CALLS = {
     "delete": lambda repo: repo.delete("first", force=True),
     "copy_to": lambda repo: repo.copy_to("copy"),
 }
+PUBLIC_METHODS = {name for name in dir(neumann.Repository) if not name.startswith("_")}
 
 
 @pytest.fixture(scope="module")
@@ -40,19 +42,20 @@ def original(tmp_path_factory):
 
 @pytest.fixture
 def repo(original, tmp_path, monkeypatch):
+    """The test's own copy of that repository, in the working directory, beside the empty directory `copy`."""
     monkeypatch.chdir(tmp_path)
     Path("copy").mkdir()
     return neumann.Repository(shutil.copytree(original, "repo", symlinks=True))
 
 
 def sent_and_logged(result):
-    """The result as another process gets it. Fails if `asdict` cannot convert it."""
+    """Return the result as another process would get it. Fails if `asdict` cannot convert it."""
     if dataclasses.is_dataclass(result):
         assert dataclasses.asdict(result).keys() == {field.name for field in dataclasses.fields(result)}
     return pickle.loads(pickle.dumps(copy.deepcopy(result)))
 
 
-@pytest.mark.parametrize("method", sorted({m for m in dir(neumann.Repository) if m[0] != "_"} - READERS))
+@pytest.mark.parametrize("method", sorted(PUBLIC_METHODS - READERS))
 def test_every_result_can_be_stored(repo, method):
     result = CALLS[method](repo)
     assert sent_and_logged(result) == result
@@ -60,6 +63,7 @@ def test_every_result_can_be_stored(repo, method):
 
 def test_a_verification_keeps_what_it_found_in_the_log(repo):
     log = sent_and_logged(repo.verify("quick")).log
+
     assert log.catalog is None
     assert log.check.ranges
     assert log.recoverable == {timeline.id: list(timeline.windows) for timeline in repo.list().timelines}
@@ -74,5 +78,7 @@ def test_results_with_problems_can_be_stored(repo):
     with max(Path("repo/wal").glob("*.wal")).open("r+b") as segment:
         segment.seek(20)
         segment.write(b"damage")
+
     for result in (repo.verify(record=False), repo.list(), repo.copy_to("copy")):
-        assert problems_of(sent_and_logged(result)) == problems_of(result) != []
+        assert problems_of(result)
+        assert problems_of(sent_and_logged(result)) == problems_of(result)

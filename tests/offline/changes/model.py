@@ -1,6 +1,8 @@
-"""Random histories in a real repository, with a model of the rows after each entry.
+"""Writes random histories to a real repository, and keeps a model of the rows after each log entry.
 
-The model works out the effect of each command by itself, and shares no code with the state machine.
+test_model.py and test_table_model.py compare `diff`, `history` and `revert` with this model. It works out the
+effect of each command by itself, and shares no code with the state machine. No node runs: `Cluster` writes
+the log files directly. A `row` here is the pair (table, key).
 """
 
 from __future__ import annotations
@@ -21,6 +23,8 @@ from tests.support.histories import SECOND, SEGMENT_BYTES, Cluster, make_env
 from tests.support.restores import RestoreOptions, plan_restore
 
 ROWS = [(table, key) for table in ("t", "t2", "locks") for key in ("a", "ab", "b", "é")]
+USER_ROWS = sorted((table, key) for table, key in ROWS if table != "locks")
+"""The rows that `diff` and `history` report. They leave out the table of the locks."""
 LIFETIMES_S = (None, None, 86_400, 5 * 365 * 86_400)
 VALUES = (
     0,
@@ -32,7 +36,7 @@ VALUES = (
 
 
 class Cell(NamedTuple):
-    """A row. If it expires, it has `seconds` from the entry with the index `counted_from`."""
+    """The state of one row. If it expires, it has `seconds` from the entry with the index `counted_from`."""
 
     value: int
     revision: int
@@ -41,7 +45,14 @@ class Cell(NamedTuple):
 
 
 class State(NamedTuple):
-    """The rows after one entry. `written` has the rows that this entry wrote."""
+    """The rows after one entry, or after a restore.
+
+    Attributes:
+        history: The timeline of this state, with the restores that led to it.
+        rows: The `Cell` of each row that exists.
+        written: The rows that this entry wrote.
+        parent: The state before this one, or the one that was restored.
+    """
 
     index: int
     history: History
@@ -51,15 +62,24 @@ class State(NamedTuple):
 
     @property
     def bound(self):
+        """The text that names this state in `since` or `until`."""
         return f"{self.index}@{self.history.timeline}"
 
     def lineage(self):
-        """The states that lead to this one, by index and oldest first."""
-        return {**(self.parent.lineage() if self.parent else {}), self.index: self}
+        """Return the states that lead to this one, and this one, by index and oldest first."""
+        earlier = self.parent.lineage() if self.parent else {}
+        return {**earlier, self.index: self}
 
 
 class World:
-    """A cluster that writes and is restored. `states` includes the states that a restore has undone."""
+    """A cluster that writes random commands and is restored, with its repository `repo`.
+
+    Attributes:
+        values: The values from which a put chooses.
+        states: The state after each entry and each restore, including those that a restore has undone.
+        times: The time of each random entry, by index.
+        expiries: The indexes of the entries that deleted a row because it expired.
+    """
 
     def __init__(self, root: Path, seed: int, start_ns: int, values=range(3)):
         self.values = values
@@ -76,10 +96,11 @@ class World:
         """Open a session, and write frames of random commands."""
         self.session = self.cluster.write(Kind.DATA, [command.encode_open()]).last
         self.sent = []
+
         for _ in range(frames):
             first = self.cluster.log.last.index + 1
             indexes = range(first, first + self.rng.randint(1, 6))
-            frame = self.cluster.write(Kind.DATA, [self._entry(index) for index in indexes])
+            frame = self.cluster.write(Kind.DATA, [self._random_entry(index) for index in indexes])
             self.times |= dict.fromkeys(indexes, frame.time_ns)
             if self.rng.random() < 0.2:
                 self.cluster.seal()
@@ -102,54 +123,71 @@ class World:
         )
         with plan_restore(env, request) as plan:
             execute_plan(env, plan)
+
         self.cluster = Cluster.restored(self.cluster, str(path), {})
         history = self.cluster.manifest.history
         self.cluster.wall_ns = history.records[-1].time_ns
         self.states.append(State(history.base.index, history, state.rows, frozenset(), state))
 
     def content(self, state, row):
-        """What a diff compares: the value, and the expiry time as it was written."""
+        """Return what a diff compares: the value, and the expiry time as it was written. None if absent."""
         cell = state.rows.get(row)
         if cell is None:
             return None
-        return repr(cell.value), cell.seconds and self.times[cell.counted_from] + cell.seconds * SECOND
+        expires_ns = self.times[cell.counted_from] + cell.seconds * SECOND if cell.seconds else None
+        return repr(cell.value), expires_ns
 
     def side(self, state, row):
-        """The public row and its expiry time, which each later restore has postponed."""
-        if (cell := state.rows.get(row)) is None:
+        """Return one side of a change as the API reports it: the `Row`, and its expiry time."""
+        cell = state.rows.get(row)
+        if cell is None:
             return None, None
+
         _, expires_ns = self.content(state, row)
         if expires_ns:
-            restores = [one for one in state.history.records if one.base_index > cell.counted_from]
-            expires_ns += sum(one.time_ns - one.fork_time_ns for one in restores)
+            # Each later restore has postponed the expiry by the time that it went back.
+            restores = [record for record in state.history.records if record.base_index > cell.counted_from]
+            expires_ns += sum(restore.time_ns - restore.fork_time_ns for restore in restores)
         return neumann.Row(*row, cell.value, cell.revision, self.times[cell.revision]), expires_ns
 
-    def _entry(self, index):
+    def has_changed(self, row, previous, state):
+        """Return whether a history lists a change of this row between two consecutive states."""
+        before, _ = self.side(previous, row)
+        after, _ = self.side(state, row)
+        return before != after or self.content(previous, row) != self.content(state, row)
+
+    def _random_entry(self, index):
+        """Return a random encoded entry for this index, and append the state after it."""
         last = self.states[-1]
         effects = {}
         expiring = [row for row, cell in last.rows.items() if cell.seconds]
+
         dice = self.rng.random()
         if dice < 0.15 and self.sent:
+            # A client sends an earlier command again, which has no effect.
             entry = self.rng.choice(self.sent)
         elif dice < 0.25 and expiring:
+            # The leader deletes an expired row with its expiry record.
             row = self.rng.choice(expiring)
             record = neumann.Delete(command.EXPIRY_TABLE, command.expiry_key(*row))
             entry = command.encode(batch_of([record, neumann.Delete(*row, last.rows[row].revision)]))
             effects = {row: None}
             self.expiries.add(index)
         else:
-            plain, effects = self._command(index, last.rows)
-            entry = command.with_session(command.encode(plain), self.session, len(self.sent) + 1)
+            plain_command, effects = self._random_command(index, last.rows)
+            entry = command.with_session(command.encode(plain_command), self.session, len(self.sent) + 1)
             self.sent.append(entry)
+
         rows = {row: cell for row, cell in (last.rows | effects).items() if cell}
         self.states.append(State(index, last.history, rows, frozenset(effects), last))
         return entry
 
-    def _command(self, index, rows):
+    def _random_command(self, index, rows):
+        """Return a random command on one or three rows, and the new `Cell` or None of each row it writes."""
         rng = self.rng
         operations = []
         effects = {}
-        holds = True
+        conditions_hold = True
         for row in rng.sample(ROWS, rng.choice((1, 1, 3))):
             cell = rows.get(row)
             seconds = rng.choice(LIFETIMES_S)
@@ -164,9 +202,21 @@ class World:
                 put = neumann.Put(*row, rng.choice(self.values), if_absent=dice > 0.8, expires_in=seconds)
                 operations.append(put)
                 effects[row] = Cell(put.value, index, seconds, index)
-                holds &= not (put.if_absent and cell)
-        plain = batch_of(operations)
-        if len(plain[-1]) == 1:
-            [(code, table, key, condition, value)] = plain[-1]
-            plain = code, table, key, condition, 0, 0, value
-        return plain, effects if holds else {}
+                if put.if_absent and cell:
+                    conditions_hold = False
+
+        # Encode a single operation as a command of its own kind, and not as a batch.
+        plain_command = batch_of(operations)
+        steps = plain_command[-1]
+        if len(steps) == 1:
+            [(code, table, key, condition, value)] = steps
+            plain_command = (
+                code,
+                table,
+                key,
+                condition,
+                0,
+                0,
+                value,
+            )  # The zeros stand for the session and serial.
+        return plain_command, effects if conditions_hold else {}

@@ -1,4 +1,8 @@
-"""`diff` and `history` read an encrypted repository on each backend."""
+"""`diff` and `history` read an encrypted repository on each backend.
+
+The fixture `location` is an empty repository on each backend in turn. `Cluster` writes a log and a backup
+without a node, and `admin` runs `neumann-admin`.
+"""
 
 import pytest
 
@@ -17,6 +21,8 @@ def test_an_encrypted_repository(location, tmp_path):
     backup = cluster.snapshot(f"{source}/snapshots")
     cluster.put("k", 2)
     cluster.seal()
+
+    # Copy them to an encrypted repository.
     assert admin("key-create", tmp_path / "key").code == 0
     repo = neumann.Repository(location, encryption_key_file=tmp_path / "key")
     assert not neumann.Repository(source).copy_to(repo).problems

@@ -1,4 +1,8 @@
-"""A long history stops looking up expiry records only while the store has none."""
+"""A long history reports when its rows would have expired.
+
+The expiry of a row is stored in a separate record. A long history stops looking up those records, but only
+while the store has none.
+"""
 
 import pytest
 
@@ -14,6 +18,7 @@ def test_a_long_history_has_the_expiries_from_before_and_inside_its_window(tmp_p
     with neumann.sync.open(tmp_path / "data", protect=repo.location, timeout_s=60) as db:
 
         def write_many(value):
+            """Write 1200 other rows, which makes the history long."""
             for first in (0, 600):
                 db.batch(Put("t", f"many-{number}", value) for number in range(first, first + 600))
 
@@ -23,6 +28,8 @@ def test_a_long_history_has_the_expiries_from_before_and_inside_its_window(tmp_p
         write_many(1)
         db.put("t", "k", 2)
         db.wait_protected(60)
+
     for since in (without_records, with_record):
         *_, last = repo.history("t", since=since)
-        assert (last.before.value, last.before_expires_ns) == (1, last.before.time_ns + 3600 * 10**9)
+        assert last.before.value == 1
+        assert last.before_expires_ns == last.before.time_ns + 3600 * 10**9

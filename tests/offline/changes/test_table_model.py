@@ -1,19 +1,25 @@
-"""The history of a table, its filters and what a revert leaves behind agree with a model."""
+"""The history of a table, its filters and what a revert leaves behind agree with a model.
+
+`World` (model.py) writes a random history with restores to the tables t and t2, and keeps the expected
+`states`. `world.side(state, row)` is the `Row` and the expiry time that a change reports for that state.
+"""
 
 from collections import Counter
+from typing import NamedTuple
 
 import pytest
 
 from neumann.backup.replay import replay
+from neumann.client.undo.source import TransientRows
 from neumann.offline.changes import adjacent
 from neumann.offline.changes.lines import change_line, read_changes
-from tests.offline.changes.model import ROWS, VALUES, World
+from tests.offline.changes.model import USER_ROWS, VALUES, World
 from tests.support.histories import T0
 
 pytestmark = pytest.mark.integration
 
-USER_ROWS = sorted(row for row in ROWS if row[0] != "locks")
 ZEROS = ("0", "0.0", "'0.00'")
+# Each `where` with its model, which gets the names of the changed fields and the new value.
 FILTERS = [
     ({"total": 0}, lambda fields, new: "total" in fields and repr(new.get("total")) in ZEROS),
     ({"total": False}, lambda fields, new: "total" in fields and new.get("total") is False),
@@ -25,8 +31,19 @@ FILTERS = [
 ]
 
 
+class Change(NamedTuple):
+    """A change, in the form in which the tests compare it. Each side is (Row or None, expiry time)."""
+
+    log_index: int
+    key: str
+    kind: str
+    before: tuple
+    after: tuple
+
+
 @pytest.fixture(scope="module", params=range(8))
 def world(request, tmp_path_factory):
+    """A random history with up to two restores. The parameter is its seed."""
     world = World(tmp_path_factory.mktemp("world"), request.param, T0, VALUES)
     world.work(30)
     for _ in range(request.param % 3):
@@ -36,6 +53,7 @@ def world(request, tmp_path_factory):
 
 
 def windows(world, count):
+    """Yield pairs (earlier state, later state): the whole history, and then `count` random ones."""
     world.rng.seed(len(world.states))
     yield world.states[0], world.states[-1]
     for _ in range(count):
@@ -43,46 +61,66 @@ def windows(world, count):
 
 
 def steps(since, until):
-    """Each state after `since` on the way to `until`, with the one before it."""
+    """Return (previous state, state) for each state after `since` on the way to `until`."""
     later = [state for index, state in until.lineage().items() if index > since.index]
     return zip([since, *later], later, strict=False)
 
 
+def kind_of(world, state, before_row, after_row):
+    """Return the kind of a change that led to this state."""
+    if state.index not in world.times:
+        return "restored"
+    if state.index in world.expiries:
+        return "expired"
+    if before_row is None:
+        return "inserted"
+    return "deleted" if after_row is None else "updated"
+
+
 def modelled(world, table, since, until):
-    """(index, key, kind, before, after) of each change."""
+    """Yield the changes of a table that the model expects between two states."""
     for previous, state in steps(since, until):
         for row in USER_ROWS:
-            before, after = world.side(previous, row), world.side(state, row)
-            is_same = before[0] == after[0] and world.content(previous, row) == world.content(state, row)
-            if row[0] != table or is_same:
-                continue
-            if state.index not in world.times:
-                kind = "restored"
-            elif state.index in world.expiries:
-                kind = "expired"
-            else:
-                kind = "inserted" if before[0] is None else "deleted" if after[0] is None else "updated"
-            yield state.index, row[1], kind, before, after
+            row_table, key = row
+            if row_table == table and world.has_changed(row, previous, state):
+                before = world.side(previous, row)
+                after = world.side(state, row)
+                yield Change(state.index, key, kind_of(world, state, before[0], after[0]), before, after)
 
 
 def observed(changes):
+    """Return real changes in the form of the modelled ones."""
     return [
-        (one.index, one.key, one.kind, (one.before, one.before_expires_ns), (one.after, one.after_expires_ns))
-        for one in changes
+        Change(
+            change.index,
+            change.key,
+            change.kind,
+            (change.before, change.before_expires_ns),
+            (change.after, change.after_expires_ns),
+        )
+        for change in changes
     ]
 
 
-def changed(before, after):
-    """The fields that differ, and the new ones. `repr` tells 0 from 0.0 and from False."""
-    old, new = (side[0].value if isinstance(side[0].value, dict) else {} for side in (before, after))
-    return {name for name in old | new if repr(old.get(name)) != repr(new.get(name))}, new
+def fields_of(side):
+    """Return the fields of the row on one side of an update. A value that is not a map has none."""
+    row, _ = side
+    return row.value if isinstance(row.value, dict) else {}
+
+
+def changed_fields(update):
+    """Return the names of the fields that an update changed. `repr` tells 0 from 0.0 and from False."""
+    old = fields_of(update.before)
+    new = fields_of(update.after)
+    return {name for name in old | new if repr(old.get(name)) != repr(new.get(name))}
 
 
 @pytest.mark.parametrize("group_rows", [1, 2, 500])
 def test_the_history_of_a_table(world, monkeypatch, group_rows):
     monkeypatch.setattr(adjacent, "GROUP_ROWS", group_rows)  # An entry with so many rows is read with a scan.
-    monkeypatch.setattr(replay, "FLUSH_ROWS", 12)
-    monkeypatch.setattr(replay.helpers, "useful_count", lambda _: 0)
+    monkeypatch.setattr(replay, "FLUSH_ROWS", 12)  # The replay then flushes within a window.
+    monkeypatch.setattr(replay.helpers, "useful_count", lambda _: 0)  # Replay without helper processes.
+
     for since, until in windows(world, 5):
         changes = world.repo.history("t", since=since.bound, until=until.bound)
         assert observed(changes) == list(modelled(world, "t", since, until))
@@ -92,6 +130,7 @@ def test_the_lines_of_a_history_keep_its_kinds(world):
     since, until = world.states[0], world.states[-1]
     changes = world.repo.history("t", since=since.bound, until=until.bound)
     lines = [change_line(change).encode() for change in changes]
+
     assert observed(read_changes(lines, "history")) == list(modelled(world, "t", since, until))
 
 
@@ -100,31 +139,55 @@ def test_only(world):
         expected = list(modelled(world, "t2", since, until))
         for kind in ("inserted", "updated", "deleted", "expired", "restored"):
             changes = world.repo.history("t2", since=since.bound, until=until.bound, only=kind)
-            assert observed(changes) == [one for one in expected if one[2] == kind]
+            assert observed(changes) == [change for change in expected if change.kind == kind]
 
 
-@pytest.mark.parametrize(("where", "holds"), FILTERS)
+@pytest.mark.parametrize(("where", "holds"), FILTERS, ids=["zero", "false", "text", "two fields"])
 def test_where(world, where, holds):
     since, until = world.states[0], world.states[-1]
-    updates = [one for one in modelled(world, "t", since, until) if one[2] == "updated"]
+    updates = [change for change in modelled(world, "t", since, until) if change.kind == "updated"]
+    expected = [update for update in updates if holds(changed_fields(update), fields_of(update.after))]
+
     changes = world.repo.history("t", since=since.bound, until=until.bound, where=where)
-    assert observed(changes) == [one for one in updates if holds(*changed(*one[3:]))]
+
+    assert observed(changes) == expected
 
 
 def test_a_diff_reports_the_rows_that_were_created_and_deleted_inside_it(world):
     for since, until in windows(world, 5):
         if since.index not in until.lineage():
             continue
-        last = {one[1]: one for one in modelled(world, "t", since, until)}
+
+        # Such a row is absent at `since`, and its last change is a delete.
+        last_changes = {change.key: change for change in modelled(world, "t", since, until)}
         deletes = {
-            key: index
-            for key, (index, _, kind, _, _) in sorted(last.items())
-            if kind == "deleted" and ("t", key) not in since.rows
+            key: change.log_index
+            for key, change in sorted(last_changes.items())
+            if change.kind == "deleted" and ("t", key) not in since.rows
         }
         expected = {}
         if deletes:
-            expected["t"] = len(deletes), tuple(deletes), min(deletes.values()) - 1, max(deletes.values())
+            indexes = deletes.values()
+            expected["t"] = TransientRows(
+                rows=len(deletes), keys=tuple(deletes), since=min(indexes) - 1, until=max(indexes)
+            )
+
         assert world.repo.diff(since.bound, until.bound, ["t"]).transient == expected
+
+
+def expected_splits(since, until, undone, kept):
+    """Return the entries that write an `undone` row and also one that stays, and those rows by table.
+
+    The rows that stay are those of t2, and the `kept` ones of t.
+    """
+    indexes = []
+    tables = Counter()
+    for _, state in steps(since, until):
+        staying = [table for table, key in state.written if table == "t2" or (table, key) in kept]
+        if state.written & undone and staying:
+            indexes.append(state.index)
+            tables.update(staying)
+    return tuple(indexes), tables
 
 
 def test_a_diff_reports_the_transactions_that_its_revert_splits(world):
@@ -133,14 +196,15 @@ def test_a_diff_reports_the_transactions_that_its_revert_splits(world):
             continue
         result = world.repo.diff(since.bound, until.bound, ["t"])
         changes = list(result)
+
+        # Revert the table t with every second change as a conflict, and with none.
         for conflicts in (changes[::2], []):
-            kept = {("t", one.key) for one in conflicts}
-            undone = {("t", one.key) for one in changes} - kept
-            left = [
-                (state.index, [row[0] for row in state.written if row[0] == "t2" or row in kept])
-                for _, state in steps(since, until)
-                if state.written & undone
-            ]
-            indexes = tuple(index for index, tables in left if tables)
-            tables = Counter(table for _, names in left for table in names)
-            assert result.split_transactions(conflicts) == (len(indexes), tables, indexes[:5])
+            kept = {("t", change.key) for change in conflicts}
+            undone = {("t", change.key) for change in changes} - kept
+            indexes, tables = expected_splits(since, until, undone, kept)
+
+            splits = result.split_transactions(conflicts)
+
+            assert splits.entries == len(indexes)
+            assert splits.tables == tables
+            assert splits.indexes == indexes[:5]  # It lists only the first few.

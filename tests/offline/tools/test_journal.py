@@ -1,4 +1,4 @@
-"""The undo file of a revert."""
+"""The journal, which writes the undo file of a revert, needs little memory for a large batch."""
 
 import tracemalloc
 
@@ -10,7 +10,9 @@ pytestmark = pytest.mark.integration
 
 
 def test_a_batch_of_large_lines_is_not_copied_in_memory(tmp_path):
-    path, lines = tmp_path / "undo", ["x" * 100_000] * 50
+    path = tmp_path / "undo"
+    lines = ["x" * 100_000] * 50
+
     with open_journal(str(path)) as journal:
         tracemalloc.start()
         try:
@@ -19,5 +21,6 @@ def test_a_batch_of_large_lines_is_not_copied_in_memory(tmp_path):
             _, peak_bytes = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
+
     assert path.read_text().splitlines() == lines
     assert peak_bytes < path.stat().st_size / 2

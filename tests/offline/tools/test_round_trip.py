@@ -1,4 +1,8 @@
-"""Export followed by import gives the same rows, and CSV keeps every number that Python writes."""
+"""Export followed by import gives the same rows, and CSV keeps every number that Python writes.
+
+The tests call the code of `export` and `import` directly, with the table "t" in memory. They compare with
+`repr`, which tells 1 from 1.0 and from True, and makes NaN equal to itself.
+"""
 
 import io
 
@@ -25,6 +29,7 @@ VALUES = st.recursive(
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(NAMES | st.integers(0, 9), inner, max_size=3),
     max_leaves=5,
 )
+# The columns of a CSV file, with the values that each can have.
 CELLS = {
     "number": NUMBERS,
     "flag": st.booleans(),
@@ -35,7 +40,7 @@ examples = settings(max_examples=100, deadline=None, derandomize=True)
 
 
 class Rows(dict):
-    """A destination in memory."""
+    """The destination of an import, in memory: the value of each key."""
 
     def write(self, puts):
         self.update({put.key: unpack_value(values.from_json(put.value)) for put in puts})
@@ -46,6 +51,7 @@ class Rows(dict):
 
 
 def imported(content, notify=lambda notice: None, **reading):
+    """Import the text, and return its rows. `notify` gets the notices, and `reading` has the options."""
     rows = Rows()
     counts = Import(rows, notify).run(io.BytesIO(content.encode()), Reading("t", **reading))
     assert not counts.refused
@@ -53,6 +59,7 @@ def imported(content, notify=lambda notice: None, **reading):
 
 
 def exported(rows, **options):
+    """Return the text of an export of these rows."""
     view = View({row_key("t", key): (pack_value(value), 1, 1) for key, value in rows.items()}, (), ())
     lines = []
     export_rows(ViewSource(view, History("", ()), 1), ["t"], lines.append, **options)
@@ -70,34 +77,37 @@ def test_json_lines(rows):
 def test_csv(rows):
     """CSV has no types, so one cell has to show that the column `text` is text."""
     rows["a text"] = {"text": "x"}
-    back = imported(exported(rows, as_csv=True))
-    assert back.keys() == rows.keys()
+
+    reimported = imported(exported(rows, as_csv=True))
+    assert reimported.keys() == rows.keys()
     for key, fields in rows.items():
-        assert repr(sorted(back[key].items())) == repr(sorted(fields.items()))
+        assert repr(sorted(reimported[key].items())) == repr(sorted(fields.items()))
 
 
 @examples
 @given(st.floats(), st.sampled_from(["%r", "%.17g", "%.18e", "%.6f", "%.20f", "%g"]), st.sampled_from(".,"))
-def test_floats_in_the_usual_formats(number, form, mark):
-    cell = form % number
-    text = f"key\tn\na\t{cell.replace('.', mark)}\nb\t0{mark}5\n"
-    for decimal in {mark, "," if mark == "," else None}:
-        back = imported(text, decimal=decimal)
-        assert back["b"] == {"n": 0.5}
-        assert repr(float(back["a"]["n"]) + 0) == repr(float(cell) + 0)
+def test_floats_in_the_usual_formats(number, number_format, decimal_mark):
+    cell = number_format % number
+    text = f"key\tn\na\t{cell.replace('.', decimal_mark)}\nb\t0{decimal_mark}5\n"
+
+    # A decimal comma must be declared. A point may be declared or not.
+    for decimal in [","] if decimal_mark == "," else [".", None]:
+        reimported = imported(text, decimal=decimal)
+        assert reimported["b"] == {"n": 0.5}
+        assert repr(float(reimported["a"]["n"]) + 0) == repr(float(cell) + 0)  # + 0 turns -0.0 into 0.0.
 
 
 @pytest.mark.parametrize(
     "cell",
     [
-        str(2**64),
-        "0.12345678901234567890123",
-        "1e5",
-        "1e+999",
-        "007",
-        "Nan",
-        "9007199254740993.00",
-        "0e+" + "9" * 20,
+        pytest.param(str(2**64), id="too large for 64 bits"),
+        pytest.param("0.12345678901234567890123", id="more digits than a float"),
+        pytest.param("1e5", id="not as Python writes it"),
+        pytest.param("1e+999", id="overflow"),
+        pytest.param("007", id="leading zeros"),
+        pytest.param("Nan", id="not Python's nan"),
+        pytest.param("9007199254740993.00", id="not exact as a float"),
+        pytest.param("0e+" + "9" * 20, id="enormous exponent"),
     ],
 )
 def test_what_a_number_would_change_is_text(cell):
@@ -112,18 +122,22 @@ def test_a_decimal_comma_with_an_exponent_is_not_guessed():
 @pytest.mark.parametrize(
     ("cells", "kind", "warnings"),
     [
-        (["1", "1234567890123456789"], int, 1),
-        (["1", "12345678901234567"], int, 0),
-        (["nan", "inf"], float, 1),
-        (["nan", "0.5"], float, 0),
-        (["nan", "eng"], str, 0),
+        pytest.param(["1", "1234567890123456789"], int, 1, id="19 digits"),
+        pytest.param(["1", "12345678901234567"], int, 0, id="17 digits"),
+        pytest.param(["nan", "inf"], float, 1, id="only nan and inf"),
+        pytest.param(["nan", "0.5"], float, 0, id="nan beside a number"),
+        pytest.param(["nan", "eng"], str, 0, id="nan beside a word"),
     ],
 )
 def test_a_number_that_may_be_an_id_or_a_word_is_pointed_out(cells, kind, warnings):
-    content, notices = "key,n\na,{}\nb,{}\n".format(*cells), []
-    back = imported(content, notices.append)
-    assert [repr(row["n"]) for row in back.values()] == [repr(kind(cell)) for cell in cells]
-    assert [notice[0] for notice in notices] == ["warning"] * warnings
+    content = "key,n\na,{}\nb,{}\n".format(*cells)
+    notices = []
+
+    reimported = imported(content, notices.append)
+    assert [repr(row["n"]) for row in reimported.values()] == [repr(kind(cell)) for cell in cells]
+    assert [level for level, *_ in notices] == ["warning"] * warnings
+
+    # Declared as text, the column keeps its cells and adds no notice.
     assert [row["n"] for row in imported(content, notices.append, text=("n",)).values()] == cells
     assert len(notices) == warnings
 
