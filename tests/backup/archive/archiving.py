@@ -1,4 +1,9 @@
-"""An archiver with real files and real commands. Only the log that it proposes to is a stand-in."""
+"""The harness of the archiver's tests: a real `Archiver`, real files and real shell commands.
+
+The archiver runs on the leader, and passes each sealed segment of the log to `archive_command`. Then it
+proposes a log entry that records its progress: `Archived`, or `Break` for entries that are lost. Only that
+log is faked here, by `Log`. Tests get a `World` from the fixtures in conftest.py.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +32,18 @@ HISTORY_NAME = names.history_name(HISTORY.timeline)
 
 
 class Log:
-    """archiver.ArchivedLog over a few files. Every proposal is applied at once."""
+    """A fake `archiver.ArchivedLog`, which applies every proposal immediately.
+
+    Attributes:
+        state: Whether archiving is on, and up to which index the log counts as archived.
+        proposed, breaks: The index of each applied `Archived` entry, and each applied `Break`.
+        first: The first index that the log retains.
+        refuse: How many of the next proposals fail, as without a leader.
+        snapshots: How many snapshots the archiver has forced.
+        asked: Each range of indexes for which the archiver searched the peers.
+        peers: Returns the result of such a search. By default, n2 does not respond.
+        settings_reads: How often the archiver has read its settings.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root = root
@@ -41,19 +57,21 @@ class Log:
         self.snapshots = 0
         self.asked: list[tuple[int, int]] = []
         self.peers: Callable[[int, int], PeerSearch] = lambda first, last: PeerSearch(silent=("n2",))
-        self.wanted = Settings("", 20.0)
-        self.looks = 0
+        self.current_settings = Settings("", 20.0)
+        self.settings_reads = 0
 
     def settings(self) -> Settings:
-        self.looks += 1
-        return self.wanted
+        self.settings_reads += 1
+        return self.current_settings
 
     def add(self, count: int = 1) -> None:
+        """Add sealed segments of ten entries each. Their files hold arbitrary bytes."""
         for _ in range(count):
             first = self.segments[-1].last_index + 1 if self.segments else self.first
             name = names.segment_name(HISTORY.timeline, first)
             path = self.root / "raft" / name
             path.write_bytes(f"entries {first}".encode())
+
             info = SegmentInfo(name, str(path), first, first + 9, first, first + 9, path.stat().st_size, True)
             self.segments.append(info)
 
@@ -101,6 +119,7 @@ class Log:
         if self.refuse:
             self.refuse -= 1
             raise Unavailable("no leader")
+
         if isinstance(special, Break):
             self.breaks.append(special)
             self.state = self.state._replace(through=max(special.last, self.state.through))
@@ -111,13 +130,14 @@ class Log:
 
 
 class RealLog(Log):
-    """The same with the segments of a real log, which wal-push and a restore can read."""
+    """A `Log` with real segments, which wal-push and a restore can read."""
 
     def __init__(self, root: Path) -> None:
         self.cluster = Cluster.fresh(RealDisk(), str(root), 1, archive=str(root / "cluster-archive"))
         super().__init__(root)
 
     def add(self, count: int = 1, value_bytes: int = 50) -> None:
+        """Add sealed segments with one put each."""
         for _ in range(count):
             self.cluster.put(f"k{len(self.segments)}", "x" * value_bytes)
             self.cluster.seal()
@@ -135,26 +155,29 @@ class World:
         self.archive.mkdir()
         self.root = root
         self.log = log
-        self.log.wanted = Settings(f"cp %p {self.archive}/%f", 20.0)
+        self.log.current_settings = Settings(f"cp %p {self.archive}/%f", 20.0)
         self.archiver = Archiver(env, Paths(str(root)), self.log)
 
     @property
     def settings(self) -> Settings:
-        """Of archive_command; a test may change them as a reload does."""
-        return self.log.wanted
+        """The settings of `archive_command`. A test may change them, as a reload does."""
+        return self.log.current_settings
 
     @settings.setter
-    def settings(self, wanted: Settings) -> None:
-        self.log.wanted = wanted
+    def settings(self, settings: Settings) -> None:
+        self.log.current_settings = settings
 
     def archived(self) -> list[str]:
+        """Return the names of the files that are in the archive."""
         return sorted(path.name for path in self.archive.iterdir())
 
     def names(self) -> list[str]:
+        """Return the names that a complete archive has: the history file, and then the segments."""
         return [names.history_name(self.log.history().timeline), *(s.name for s in self.log.segments)]
 
     @contextlib.asynccontextmanager
     async def leading(self) -> AsyncIterator[None]:
+        """Run the archiver within the block, as during one leadership."""
         task = asyncio.create_task(self.archiver.run())
         try:
             yield
@@ -164,9 +187,9 @@ class World:
                 await task
 
     async def look_again(self) -> None:
-        """Wait until the archiver has looked for work, and has done it: only then it looks again."""
+        """Wait until the archiver has checked for work and done it, which its second check shows."""
         for _ in range(2):
-            wanted = self.log.looks + 1
+            expected_reads = self.log.settings_reads + 1
             self.archiver.wake()
-            while self.log.looks < wanted:
+            while self.log.settings_reads < expected_reads:
                 await asyncio.sleep(0.005)

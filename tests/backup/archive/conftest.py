@@ -1,4 +1,4 @@
-"""Archivers that retry at once; another host; an object store."""
+"""Fixtures for the archiver's tests. `World` and the fake logs are described in archiving.py."""
 
 from __future__ import annotations
 
@@ -15,22 +15,24 @@ from tests.backup.archive.archiving import Log, RealLog, World
 
 @pytest.fixture
 async def env(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Env]:
-    """Real doors, with short pauses between attempts."""
+    """The real OS interfaces. The archiver pauses only 10 ms between its attempts."""
     monkeypatch.setattr(archiver, "_RETRY_S", 0.01)
     monkeypatch.setattr(archiver, "_PROPOSE_RETRY_S", 0.01)
-    doors = real_env()
-    yield doors
-    await doors.net.close()
-    await doors.jobs.close()
+
+    interfaces = real_env()
+    yield interfaces
+
+    await interfaces.net.close()
+    await interfaces.jobs.close()
 
 
 @pytest.fixture
 def world(tmp_path: Path, env: Env) -> World:
-    """The segments are arbitrary files."""
+    """An archiver with an empty archive and an empty fake log, whose segments will hold arbitrary bytes."""
     return World(tmp_path, env, Log(tmp_path))
 
 
 @pytest.fixture
 def real(tmp_path: Path, env: Env) -> World:
-    """The segments come from a real log; `log` is a RealLog."""
+    """Like `world`, but the log is a `RealLog`, whose segments are valid."""
     return World(tmp_path, env, RealLog(tmp_path))

@@ -1,4 +1,7 @@
-"""`wal-receive` in a test."""
+"""Runs the receiver of `wal-receive`, which streams a node's committed log into an archive directory.
+
+test_receive.py runs it in the test's own process, and in a child process that it kills.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,12 @@ DISK = RealDisk()
 
 
 class Receiving:
-    """A receiver in this process."""
+    """A receiver that reads from the node at `address`, and writes to `archive`.
+
+    Attributes:
+        through: The last index that it has reported as received.
+        asks: The number of requests that it has sent.
+    """
 
     def __init__(self, address: str, archive: Path) -> None:
         self.address = address
@@ -27,6 +35,7 @@ class Receiving:
         self.asks = 0
 
     async def run(self) -> None:
+        """Receive until the task is cancelled or the receiver fails."""
         net = RealNet()
 
         async def ask(address: str, method: str, params: list[object], timeout_s: float) -> Any:
@@ -46,6 +55,7 @@ class Receiving:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
+        """Run the receiver in the background within the block."""
         self.through = 0
         task = asyncio.create_task(self.run())
         try:

@@ -1,4 +1,7 @@
-"""Log files that an `archive_command` has compressed are reported as such, and never as lost."""
+"""Log files that an `archive_command` has compressed are reported as such, and never as lost.
+
+The fixture `months` is a repository at `months.path` with three backups, and log between and after them.
+"""
 
 import gzip
 import subprocess
@@ -18,13 +21,14 @@ __all__ = ["months"]
 
 
 def compress(paths, suffix=".gz"):
+    """Replace each file with a gzip file whose name has this suffix."""
     for path in list(paths):
         data = path.read_bytes()
         path.unlink()
         Path(f"{path}{suffix}").write_bytes(gzip.compress(data))
 
 
-def restore(months, until="latest"):
+def dry_run_restore(months, until="latest"):
     return Repository(months.path).restore(months.root / "new", until=until, dry_run=True)
 
 
@@ -33,11 +37,15 @@ def test_restores_and_checks_say_how_to_unpack(months, monkeypatch, which):
     wal, end = months.path / "wal", months.cluster.archived_end.last
     (months.path / "records/log/extent.json").unlink()
     compress(wal.iterdir() if which == "all" else segment_files(str(wal))[-1:])
+
+    # A restore is refused, and its remedy ends with the shell command that unpacks the files.
     for until in ("latest", end):
         with pytest.raises(NotFound) as refused:
-            restore(months, until)
+            dry_run_restore(months, until)
         assert refused.value.detail == {"file_kind": "compressed"}
     command = refused.value.remedy.partition(": ")[2]
+
+    # Every other command that reads the log prints the same shell command.
     (months.root / "copy").mkdir()
     for words in (
         ["drill"],
@@ -47,11 +55,14 @@ def test_restores_and_checks_say_how_to_unpack(months, monkeypatch, which):
         ["wal-search"],
         ["backup-copy", months.root / "copy"],
     ):
-        ended = run_admin([*words, "--repo", months.path], {}, monkeypatch)
-        assert ended.code == NotFound.exit_code and command in ended.out + ended.err, words
+        result = run_admin([*words, "--repo", months.path], {}, monkeypatch)
+        assert result.code == NotFound.exit_code, words
+        assert command in result.out + result.err, words
+
+    # After that command, nothing is missing.
     subprocess.run(command, shell=True, check=True)
     report = Repository(months.path).verify()
-    assert restore(months).index == end
+    assert dry_run_restore(months).index == end
     assert report.ok
     assert not report.known_losses
 
@@ -60,11 +71,14 @@ def test_files_that_a_restore_does_not_need_may_stay_compressed(months):
     first, *_, last = segment_files(f"{months.path}/wal")
     compress([first])
     Path(f"{last}.gz").write_bytes(gzip.compress(last.read_bytes()))
-    assert restore(months).index == months.cluster.archived_end.last
+
+    assert dry_run_restore(months).index == months.cluster.archived_end.last
 
 
 def test_a_file_that_has_kept_its_name(months):
+    """A compressed file without the suffix .gz is corrupt, and the error says that it is compressed."""
     compress(months.path.glob("wal/*"), suffix="")
+
     with pytest.raises(Corrupt) as refused:
-        restore(months)
+        dry_run_restore(months)
     assert refused.value.detail["file_kind"] == "compressed"

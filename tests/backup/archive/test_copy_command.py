@@ -1,4 +1,7 @@
-"""The files that an archive_command is known to write."""
+"""`destinations` finds the local files to which a shell command, set as `archive_command`, copies a segment.
+
+In such a command, %p stands for the segment's path and %f for its name.
+"""
 
 import pytest
 
@@ -8,6 +11,7 @@ from neumann.backup.archive.copy_command import destinations
 @pytest.mark.parametrize(
     ("command", "files"),
     [
+        # Plain copies, with options, quotes, redirections and comments.
         ("cp %p /wal/%f", ["/wal/%f"]),
         ("cp %p /wal", ["/wal/%f"]),
         ("rsync -a --chmod F600 %p /wal/ --fsync", ["/wal/%f"]),
@@ -15,12 +19,14 @@ from neumann.backup.archive.copy_command import destinations
         ("""/bin/cp -p "%p" "$HOME/a; b"/'%f'""", ["""\"$HOME/a; b"/'%f'"""]),
         (r"cp %p /my\ wal/$(hostname -s)/%f", [r"/my\ wal/$(hostname -s)/%f"]),
         ("cp %p \\\n /wal/%f >> /log/%f 2>&1 # cp %p /old/%f", ["/wal/%f"]),
+        # Copies within compound commands, or after a wrapper such as `timeout`.
         ("test ! -f /wal/%f && cp %p /wal/%f", ["/wal/%f"]),
         ("mountpoint -q /a && (cp %p /a/%f&&cp %p /b/%f); sync", ["/a/%f", "/b/%f"]),
         ("cat %p > /wal/new && mv /wal/new /wal/%f", ["/wal/%f"]),
         ("if mountpoint -q /wal; then cp %p /wal/%f; else exit 1; fi", ["/wal/%f"]),
         ("TZ=UTC; { LC_ALL=C cp %p /wal/%f; }", ["/wal/%f"]),
         ("/usr/bin/timeout 1m nice -n 5 ionice -c3 rsync -a %p /wal/", ["/wal/%f"]),
+        # No local copy is recognized: the file goes to another host, or through another program.
         ("timeout 60 ssh backup mv /wal/new /wal/%f", []),
         ("rsync -e 'ssh -p 22' %p backup:/wal/%f", []),
         ("ssh backup 'true && cp %p /wal/%f'", []),

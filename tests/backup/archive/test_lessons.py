@@ -1,4 +1,11 @@
-"""How users of other systems lost data, or nearly did, where it could happen here: a test for each report."""
+"""Regression tests for archiving bugs that cost users of other systems data, or nearly did.
+
+A test's name gives the project and its issue numbers, and its docstring says what happened there.
+
+`push_to` does what `wal-push` does, on a simulated disk. Its result `did` is "copied", or "there" if the
+archive already had the file. `contents` returns the archive's files, and `expected` those of a complete
+archive. The fixture `world` (see archiving.py) runs an archiver over a fake log with ten entries a segment.
+"""
 
 from __future__ import annotations
 
@@ -27,16 +34,16 @@ from tests.support.pushing import ARCHIVE, Node, contents, expected, make_node, 
 
 @pytest.fixture
 def node() -> Node[SimDisk]:
-    """Two sealed segments; the history is archived."""
+    """A node with two sealed segments. Only its history file is archived."""
     disk = SimDisk()
     disk.make_dirs(ARCHIVE)
-    made = make_node(disk)
-    push_to(disk, made.history_path)
-    return made
+    node = make_node(disk)
+    push_to(disk, node.history_path)
+    return node
 
 
-def restored(manifest: Manifest, seed: int, *, new_cluster: bool = False) -> Manifest:
-    """The base of a restore from this state, made as data_directory/adopt.py makes it."""
+def restored_manifest(manifest: Manifest, seed: int, *, new_cluster: bool = False) -> Manifest:
+    """Return the manifest with which a new timeline begins after a restore to this state."""
     return rebase(
         manifest._replace(archiving=Archiving(True, manifest.point.index)),
         Fork("restored", new_cluster_id=b"n" * 16 if new_cluster else None),
@@ -50,30 +57,33 @@ def test_pgbackrest_1908_postgres_operator_3443_two_restores_of_one_archive(node
     """Two clones from one archive made the same timeline and the same file name, and the push failed."""
     paths = []
     for seed in range(2):
-        base = restored(node.cluster.manifest, seed)
+        base = restored_manifest(node.cluster.manifest, seed)
         paths.append(write_history(node.disk, "/node", base.history))
         assert push_to(node.disk, paths[-1]).did == "copied"
+
     assert paths[0] != paths[1]
     assert {path.rpartition("/")[2] for path in paths} < set(contents(node.disk))
 
 
 def test_pgbackrest_1753_1399_the_same_name_with_another_checksum(node: Node[SimDisk]) -> None:
-    """Split brain: stop and report it, and never overwrite an existing file."""
+    """After a split brain, the push must stop and report it, and never overwrite the existing file."""
     twin = make_node(node.disk, "/twin", segments=0)
     twin.cluster.put("a0", "the other half of a split brain")
     twin.cluster.seal()
     push_to(node.disk, node.segments[0])
     before = contents(node.disk)
+
     with raises_with(RefusedByState, reason="two_logs"):
         push_to(node.disk, twin.cluster.log.segments()[0].path)
     assert contents(node.disk) == before
 
 
 def test_pgbackrest_1616_a_trial_restore_leaves_no_trace_in_the_archive(node: Node[SimDisk]) -> None:
-    """It archived its own timeline into production's archive, and later restores took the wrong branch."""
-    base = restored(node.cluster.manifest, 1, new_cluster=True)
+    """A trial archived its timeline into production's archive, and later restores took the wrong branch."""
+    base = restored_manifest(node.cluster.manifest, 1, new_cluster=True)
     assert not base.archiving.on
     before = contents(node.disk)
+
     with pytest.raises(WrongHistory):
         push_to(node.disk, write_history(node.disk, "/node", base.history), create=True)
     assert contents(node.disk) == before
@@ -83,6 +93,7 @@ def test_barman_507_killed_between_the_copy_and_the_note_of_it(node: Node[SimDis
     """Every retry was refused (`already present`), and the disk filled up."""
     push_to(node.disk, node.segments[0])
     after = node.disk.crash(random.Random(1))
+
     assert push_to(after, node.segments[0]).did == "there"
 
 
@@ -90,6 +101,7 @@ def test_barman_11_a_cloned_server_archives_into_the_originals_directory(node: N
     push_to(node.disk, node.segments[0])
     before = contents(node.disk)
     clone = make_node(node.disk, "/clone", seed=2)
+
     for path in clone.files:
         with raises_with(WrongHistory, "owner"):
             push_to(node.disk, path)
@@ -97,9 +109,10 @@ def test_barman_11_a_cloned_server_archives_into_the_originals_directory(node: N
 
 
 def test_barman_897_duplicates_from_a_replicated_database(node: Node[SimDisk]) -> None:
-    """Two nodes archive the same log, as around a change of leaders: there is one file a segment."""
+    """Two nodes archive the same log, as around a change of leader. Each segment is stored once."""
     replica = make_node(node.disk, "/replica")
     assert [push_to(node.disk, path).did for path in node.segments] == ["copied", "copied"]
+
     assert [push_to(node.disk, path).did for path in replica.files] == ["there"] * 3
     assert contents(node.disk) == expected(node)
 
@@ -108,7 +121,8 @@ def test_cloudnative_pg_6470_a_restored_cluster_continues_in_the_same_location(n
     """`Expected empty archive`: users had to choose a new path for each restore."""
     for path in node.segments:
         push_to(node.disk, path)
-    base = restored(node.cluster.manifest, 1)
+
+    base = restored_manifest(node.cluster.manifest, 1)
     assert base.archiving == Archiving(True, base.point.index)
     assert push_to(node.disk, write_history(node.disk, "/node", base.history)).did == "copied"
     assert set(expected(node)) < set(contents(node.disk))
@@ -116,19 +130,22 @@ def test_cloudnative_pg_6470_a_restored_cluster_continues_in_the_same_location(n
 
 @pytest.mark.parametrize("kept", [0, 100])
 def test_wal_g_63_wal_e_169_a_truncated_or_empty_segment(node: Node[SimDisk], kept: int) -> None:
-    """It was archived as it was, and silently ended a later recovery."""
+    """Such a segment was archived as it was, and silently ended a later recovery."""
     path = node.segments[0]
     file = node.disk.open(path, write=True)
     file.truncate(kept)
+
     with pytest.raises(Corrupt):
         push_to(node.disk, path)
-    assert len(contents(node.disk)) == 1
+    assert len(contents(node.disk)) == 1  # only the history file
 
 
 def test_pgbackrest_842_what_was_written_is_not_what_is_there() -> None:
     """A damaged copy was found only at the restore, when the data was lost. Here the push finds it."""
 
     class BadDisk(SimDisk):
+        """While `is_bad`, flips a bit in each temporary file that is read back."""
+
         is_bad = False
 
         def open(self, path: str, *, write: bool = False, create: bool = False) -> SimFile:
@@ -138,33 +155,40 @@ def test_pgbackrest_842_what_was_written_is_not_what_is_there() -> None:
 
     disk = BadDisk()
     disk.make_dirs(ARCHIVE)
-    made = make_node(disk)
-    push_to(disk, made.history_path)
+    node = make_node(disk)
+    push_to(disk, node.history_path)
+
     disk.is_bad = True
     with pytest.raises(Corrupt, match="not what is read back"):
-        push_to(disk, made.segments[0])
-    assert len(contents(disk)) == 1
+        push_to(disk, node.segments[0])
+    assert len(contents(disk)) == 1  # only the history file
+
     disk.is_bad = False
-    assert push_to(disk, made.segments[0]).did == "copied"
+    assert push_to(disk, node.segments[0]).did == "copied"
 
 
 @pytest.mark.integration
 async def test_foundationdb_4640_the_jump_of_the_index_costs_the_archiver_nothing(world: World) -> None:
-    """After a restore the version jumped far ahead, and caused a storm of empty work. Here it costs one
-    comparison."""
+    """After a restore the version jumped far ahead, and caused a storm of empty work.
+
+    Here the jump costs one comparison.
+    """
     base = 5_203_273_377
     world.log.first = base + 1
     world.log.state = Archiving(True, base)
     world.log.add(1)
+
     async with world.leading():
         await until(lambda: world.log.state.through == base + 10)
+
     assert world.log.proposed == [base + 10]
     assert not world.archiver.status.failures
 
 
 def test_litestream_781_a_restored_cluster_continues_above_the_archive(node: Node[SimDisk]) -> None:
-    """Ids began low again after a restore, and nothing was backed up until they had passed the old ones."""
-    base = restored(node.cluster.manifest, 1)
+    """IDs began low again after a restore, and nothing was backed up until they had passed the old ones."""
+    base = restored_manifest(node.cluster.manifest, 1)
+
     assert base.point.index > node.cluster.log.last.index + 10**9
     assert base.archiving.through == base.point.index
 
@@ -174,16 +198,19 @@ async def test_litestream_753_847_the_archive_is_contiguous_when_it_is_written(w
     """A gap in the log made an archive that looked good until somebody restored it."""
     world.log.add(3)
     del world.log.segments[1]
+
     async with world.leading():
         await until(lambda: world.archiver.status.failures["missing"] >= 2)
+
     assert world.log.segments[-1].name not in world.archived()
 
 
 def test_litestream_224_422_two_writers_of_one_location(node: Node[SimDisk]) -> None:
-    """The second one is refused, even if the first has not archived a segment yet."""
+    """The second cluster is refused, even if the first has not archived a segment yet."""
     other = make_node(node.disk, "/other", seed=2)
     node.disk.make_dirs("/second")
     push_to(node.disk, other.history_path, "/second")
+
     with pytest.raises(WrongHistory):
         push_to(node.disk, other.history_path)
     with pytest.raises(WrongHistory):
@@ -193,16 +220,17 @@ def test_litestream_224_422_two_writers_of_one_location(node: Node[SimDisk]) -> 
 def test_litestream_0_5_0_a_setting_that_is_not_understood_is_refused() -> None:
     """Settings for encryption were accepted and ignored, and plain text was uploaded."""
     text = '[node]\nid = "n1"\n[wal]\narchive_encryption = "age"\n'
+
     with pytest.raises(ConfigError, match="archive_encryption"):
         config.load(text, "config.toml", {}, {})
 
 
 @pytest.mark.integration
 async def test_tidb_53047_lag_grows_while_the_command_hangs(world: World) -> None:
-    """It reported `NORMAL` with a checkpoint stuck for five hours. Here the lag counts what is not
-    archived."""
+    """The status was `NORMAL` with a checkpoint stuck for five hours. Here the lag shows the backlog."""
     world.settings = Settings("sleep 60; cp %p %f", 60.0)
     world.log.add(2)
+
     async with world.leading():
         await until(lambda: world.log.state.on)
         assert world.archiver.lag().segments == 2
@@ -210,12 +238,13 @@ async def test_tidb_53047_lag_grows_while_the_command_hangs(world: World) -> Non
 
 
 def test_tidb_58691_a_full_archive_resumes_when_there_is_space(node: Node[SimDisk]) -> None:
-    room = node.disk.capacity_bytes
-    node.disk.capacity_bytes -= node.disk.free_bytes("/") - 100
+    capacity_bytes = node.disk.capacity_bytes
+    node.disk.capacity_bytes -= node.disk.free_bytes("/") - 100  # Leaves 100 bytes free.
     for _ in range(3):
         with pytest.raises(DiskFull):
             push_to(node.disk, node.segments[0])
-    node.disk.capacity_bytes = room
+
+    node.disk.capacity_bytes = capacity_bytes
     for path in node.segments:
         push_to(node.disk, path)
     assert contents(node.disk) == expected(node)
@@ -224,10 +253,12 @@ def test_tidb_58691_a_full_archive_resumes_when_there_is_space(node: Node[SimDis
 @pytest.mark.parametrize("archived", [0, 30, 70, 100])
 def test_cockroachdb_34031_47050_the_log_waits_for_the_archive(archived: int) -> None:
     """The next incremental backup lacked collected data. Here the log keeps what is not archived."""
+    # Ten sealed segments with the entries 1..100, and an open one.
     segments = [SegmentInfo(f"{n}", "", n, n + 9, 1, 2, 1, True) for n in range(1, 100, 10)]
     segments.append(SegmentInfo("101", "", 101, 101, 1, 2, 1, False))
-    dropped = retain(segments, snapshot_index=100, archived_through=archived, retain_entries=0)
-    assert dropped == archived
+
+    dropped_through = retain(segments, snapshot_index=100, archived_through=archived, retain_entries=0)
+    assert dropped_through == archived
     assert retain(segments, snapshot_index=100, archived_through=None, retain_entries=0) == 100
 
 
@@ -245,14 +276,17 @@ async def test_pg_stat_archiver_every_failure_is_counted(world: World, command: 
     """PostgreSQL's counter misses exit codes above 125, and signals."""
     world.log.add()
     world.settings = Settings(command, 20.0)
+
     async with world.leading():
         await until(lambda: world.archiver.status.failures[reason] >= 2)
+
     assert world.archiver.status.last_error
     assert world.log.proposed == [0]
 
 
 def test_foundationdb_12038_what_the_archive_covers_is_a_set_of_intervals(tmp_path: Path) -> None:
-    """With logs missing in the middle, it showed one minimum and one maximum, and both were wrong."""
+    """With logs missing in the middle, the tool showed one minimum and one maximum, and both were wrong."""
+    # Five segments of two entries each, of which the second and the fourth get lost.
     cluster = Cluster.fresh(RealDisk(), str(tmp_path), 1)
     for number in range(5):
         cluster.put("k", number)
@@ -260,20 +294,24 @@ def test_foundationdb_12038_what_the_archive_covers_is_a_set_of_intervals(tmp_pa
     files = sorted(Path(cluster.archive).glob("*.wal"))
     files[1].unlink()
     files[3].unlink()
-    found = check_log(Catalog(RealDisk(), cluster.archive), bodies=True)
-    assert [(run.first_index, run.last_index) for run in found.ranges] == [(1, 2), (5, 6), (9, 10)]
-    assert [str(error).partition(": ")[2][:12] for error in found.problems] == [
+
+    check = check_log(Catalog(RealDisk(), cluster.archive), bodies=True)
+    assert [(run.first_index, run.last_index) for run in check.ranges] == [(1, 2), (5, 6), (9, 10)]
+    assert [str(error).partition(": ")[2][:12] for error in check.problems] == [
         "entries 3..4",
         "entries 7..8",
     ]
 
 
 def test_wal_g_1126_an_error_is_not_the_same_as_nothing_there(node: Node[SimDisk]) -> None:
-    """A temporary failure and a missing place differ in class, exit code and text."""
+    """A transient failure and an unmounted archive differ in the error's class, exit code and text."""
     node.disk.fail_sync(".tmp")
     with pytest.raises(Unavailable) as failed:
         push_to(node.disk, node.segments[0])
+
+    node.disk.make_dirs("/empty")
     with pytest.raises(RefusedByState) as unmounted:
-        node.disk.make_dirs("/empty")
         push_to(node.disk, node.segments[0], "/empty")
-    assert (failed.value.exit_code, unmounted.value.exit_code) == (8, 9)
+
+    assert failed.value.exit_code == 8
+    assert unmounted.value.exit_code == 9

@@ -1,4 +1,9 @@
-"""A command that copies replaces a damaged copy of a segment, but never a different log."""
+"""An `archive_command` that copies replaces a corrupt copy of a segment, but never a different log.
+
+Before it runs such a command, the archiver fetches the file that the archive has under that name, and
+compares it. A different log is there if the cluster's machines were rolled back. The fixture `real` (see
+archiving.py) has an archiver over a log with valid segments, and `cp %p ARCHIVE/%f` as its default command.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +25,7 @@ from tests.sim.settings import ARCHIVE, make_config
 from tests.sim.world import World as Simulation
 from tests.support.bits import flip
 
+# Each function turns a segment's bytes into those of a copy with that fault.
 DAMAGE = {
     "none": lambda data: data,
     "empty": lambda data: b"",
@@ -34,6 +40,7 @@ DAMAGE = {
 
 @pytest.fixture
 def segment(real: World) -> Path:
+    """The sealed segment that is to be archived."""
     real.log.add()
     return Path(real.log.segments[0].path)
 
@@ -47,8 +54,8 @@ def later_log(tmp_path: Path) -> bytes:
     return Path(log.segments[0].path).read_bytes()
 
 
-async def attempt(world: World, segment: Path, archived: bytes) -> tuple[bool, bytes]:
-    """Archive the segment over these bytes. Returns whether that succeeded, and what the archive has."""
+async def archive_over(world: World, segment: Path, archived: bytes) -> tuple[bool, bytes]:
+    """Archive the segment over a file with these bytes. Returns (success, the file's bytes afterwards)."""
     (world.archive / segment.name).write_bytes(archived)
     is_archived = await world.archiver.push_at_shutdown(str(segment))
     assert not list(world.root.glob("scratch/*"))
@@ -68,7 +75,8 @@ async def attempt(world: World, segment: Path, archived: bytes) -> tuple[bool, b
 async def test_other_log_is_kept(real, segment, later_log, command, damage):
     real.settings = Settings(command, 20.0)
     archived = DAMAGE[damage](later_log)
-    assert await attempt(real, segment, archived) == (False, archived)
+
+    assert await archive_over(real, segment, archived) == (False, archived)
     assert "neumann-admin restore --until latest" in real.archiver.status.remedy
 
 
@@ -77,26 +85,29 @@ async def test_a_segment_of_a_newer_format_is_kept(real, segment, later_log, mon
     with monkeypatch.context() as newer_release:
         newer_release.setattr(segment_format, "SEGMENT_VERSION", segment_format.SEGMENT_VERSION + 1)
         archived = segment_format.encode_header(header) + later_log[segment_format.SEGMENT_HEADER_BYTES :]
-    assert await attempt(real, segment, archived) == (False, archived)
+
+    assert await archive_over(real, segment, archived) == (False, archived)
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
 async def test_a_damaged_copy_is_replaced(real, segment, damage):
     intact = segment.read_bytes()
-    assert await attempt(real, segment, DAMAGE[damage](intact)) == (True, intact)
+
+    assert await archive_over(real, segment, DAMAGE[damage](intact)) == (True, intact)
 
 
 async def test_a_corrupt_segment_is_not_taken_for_a_rollback(real, segment):
     intact = segment.read_bytes()
     flip(segment, len(intact) - 1)
-    assert await attempt(real, segment, intact) == (False, intact)
+
+    assert await archive_over(real, segment, intact) == (False, intact)
     assert real.archiver.status.failures == {"damaged": 1}
     assert not real.archiver.status.remedy
 
 
 @pytest.fixture
 def replace_cp(real, program_dir, monkeypatch):
-    """Replaces the `cp` of the fetch with a script. The archive_command keeps the real one."""
+    """A function that replaces the `cp` with which the archiver fetches. The command keeps the real one."""
 
     def install(script: str, timeout_s: float) -> None:
         (program_dir / "cp").write_text(f"#!/bin/sh\n{script}\n")
@@ -109,39 +120,46 @@ def replace_cp(real, program_dir, monkeypatch):
 
 async def test_the_command_runs_with_a_warning_if_the_fetch_fails(real, segment, replace_cp, caplog):
     replace_cp("echo Input/output error >&2; exit 1", 20.0)
-    assert await attempt(real, segment, b"unreadable") == (True, segment.read_bytes())
+
+    assert await archive_over(real, segment, b"unreadable") == (True, segment.read_bytes())
     assert "Input/output error" in caplog.text
 
 
 async def test_the_command_is_skipped_if_the_fetch_hangs(real, segment, replace_cp):
     replace_cp("exec sleep 600", 0.1)
-    assert await attempt(real, segment, b"unknown") == (False, b"unknown")
+
+    assert await archive_over(real, segment, b"unknown") == (False, b"unknown")
     assert real.archiver.status.failures == {"timeout": 1}
+
     replace_cp('exec /bin/cp "$@"', 20.0)
-    assert await attempt(real, segment, b"unknown") == (True, segment.read_bytes())
+    assert await archive_over(real, segment, b"unknown") == (True, segment.read_bytes())
 
 
-def _copies(name: str, peers: dict[str, str], random: Random, _: bool) -> Config:
+def _config_with_cp(name: str, peers: dict[str, str], random: Random, _: bool) -> Config:
     config = make_config(name, peers, random, is_archived=True)
     return replace(config, wal=replace(config.wal, archive_command=f"cp %p {ARCHIVE}/%f"))
 
 
 @pytest.mark.integration
 def test_a_simulated_leader_waits_until_the_other_log_is_gone(later_log):
-    world = Simulation("archive/other-log", configure=_copies)
+    world = Simulation("archive/other-log", configure=_config_with_cp)
 
     async def script() -> None:
         leader = await formed(world)
         process, node = leader.running
         await process.call(node.archive_flush(LIMIT_S))
+
+        # The archive has another log under the name of the leader's open segment.
         await write(leader, range(1))
         archived = f"{ARCHIVE}/{world.replica(leader).wal.segments()[-1].name}"
         write_new(world.shared, archived, later_log)
+
         with pytest.raises(OutcomeUnknown) as refused:
             await process.call(node.archive_flush(3.0))
         assert "neumann-admin restore --until latest" in refused.value.remedy
         assert read_file(world.shared, archived) == later_log
 
+        # Once an operator removes that file, archiving continues.
         world.shared.unlink(archived)
         await process.call(node.archive_flush(LIMIT_S))
         assert not world.replica(leader).archiving.archiver.status.remedy

@@ -1,4 +1,10 @@
-"""wal-push into a directory: what it writes, what it refuses, and that killing it never does harm."""
+"""wal-push into a directory: what it writes, what it refuses, and that killing it never does harm.
+
+`push_to` does what the command does, on a simulated disk. Its result `did` is "copied", "there" (the archive
+had the same bytes) or "replaced". `contents` returns the archive's files by name, and `expected` those of a
+complete archive. A node's history file, which names its cluster, must be pushed before its segments.
+`raises_with` is `pytest.raises` that also checks the error's `detail`.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +22,7 @@ from neumann.env.disk import RealDisk
 from neumann.env.files import read_file, write_new
 from neumann.errors import BadInput, Corrupt, DiskFull, NotFound, RefusedByState, Unavailable, WrongHistory
 from neumann.format import names
+from neumann.format.segment import SEGMENT_HEADER_BYTES
 from tests.backup.archive.refusals import raises_with
 from tests.sim.disk import SimCrash, SimDisk
 from tests.support.pushing import ARCHIVE, Node, contents, expected, make_node, push_to, write_history
@@ -25,17 +32,22 @@ ADMIN = Path(sys.executable).parent / "neumann-admin"
 
 @pytest.fixture
 def node() -> Node[SimDisk]:
+    """A node with a history file and two sealed segments, and an empty archive."""
     disk = SimDisk()
     disk.make_dirs(ARCHIVE)
     return make_node(disk)
 
 
-def put_there(node: Node[SimDisk], path: str, data: bytes) -> str:
-    """Write a file that is already in the archive."""
-    there = f"{ARCHIVE}/{path.rpartition('/')[2]}"
-    write_new(node.disk, there, data)
+def name_of(path: str) -> str:
+    return path.rpartition("/")[2]
+
+
+def plant_in_archive(node: Node[SimDisk], path: str, data: bytes) -> str:
+    """Write `data` to the archive under the name of `path`, without a push. Returns the new file's path."""
+    archived_path = f"{ARCHIVE}/{name_of(path)}"
+    write_new(node.disk, archived_path, data)
     node.disk.sync_dir(ARCHIVE)
-    return there
+    return archived_path
 
 
 def test_history_and_segments_are_copied_and_the_same_again_is_success(node: Node[SimDisk]) -> None:
@@ -44,34 +56,38 @@ def test_history_and_segments_are_copied_and_the_same_again_is_success(node: Nod
     assert contents(node.disk) == expected(node)
 
 
-@pytest.mark.parametrize("kept", [0, 1, 63, 64, 100, -1])
+@pytest.mark.parametrize("kept", [0, 1, SEGMENT_HEADER_BYTES - 1, SEGMENT_HEADER_BYTES, 100, -1])
 def test_what_a_killed_cp_left_is_replaced(node: Node[SimDisk], kept: int) -> None:
     push_to(node.disk, node.history_path)
+
     for path in node.segments:
-        put_there(node, path, read_file(node.disk, path)[:kept])
+        plant_in_archive(node, path, read_file(node.disk, path)[:kept])
         assert push_to(node.disk, path).did == "replaced"
+
     assert contents(node.disk) == expected(node)
 
 
 def test_a_killed_copy_of_the_history_is_replaced(node: Node[SimDisk]) -> None:
-    put_there(node, node.history_path, read_file(node.disk, node.history_path)[:20])
+    plant_in_archive(node, node.history_path, read_file(node.disk, node.history_path)[:20])
+
     with pytest.raises(Corrupt):
         push_to(node.disk, node.segments[0])
+
     assert push_to(node.disk, node.history_path).did == "replaced"
     assert push_to(node.disk, node.segments[0]).did == "copied"
 
 
-def corrupt(data: bytes) -> bytes:
+def flip_one_bit(data: bytes) -> bytes:
     return data[:90] + bytes([data[90] ^ 1]) + data[91:]
 
 
 @pytest.mark.parametrize(
     ("change", "why"),
     [
-        (corrupt, "it is corrupt"),
-        (lambda data: data + b"x", "it is corrupt"),
-        (lambda data: data[:100] + bytes(len(data) - 100), "it is corrupt"),
-        (lambda data: b"not a segment", "it is corrupt"),
+        pytest.param(flip_one_bit, "it is corrupt", id="flipped bit"),
+        pytest.param(lambda data: data + b"x", "it is corrupt", id="extra byte"),
+        pytest.param(lambda data: data[:100] + bytes(len(data) - 100), "it is corrupt", id="zeroed end"),
+        pytest.param(lambda data: b"not a segment", "it is corrupt", id="no segment"),
     ],
 )
 def test_other_bytes_under_the_name_are_refused_and_left_alone(
@@ -79,12 +95,14 @@ def test_other_bytes_under_the_name_are_refused_and_left_alone(
 ) -> None:
     push_to(node.disk, node.history_path)
     path = node.segments[0]
-    put_there(node, path, change(read_file(node.disk, path)))
+    plant_in_archive(node, path, change(read_file(node.disk, path)))
     before = contents(node.disk)
+
     with raises_with(RefusedByState, reason="corrupt") as refused:
         push_to(node.disk, path)
+
     assert why in refused.value.message
-    assert refused.value.exit_code == 9
+    assert refused.value.exit_code == RefusedByState.exit_code
     assert contents(node.disk) == before
 
 
@@ -92,14 +110,16 @@ def test_other_bytes_under_the_name_are_refused_and_left_alone(
 def test_a_twin_with_another_log_is_refused(node: Node[SimDisk], end: int | None) -> None:
     """Two nodes lead one timeline with different entries. The second one is refused, and nothing is lost."""
     push_to(node.disk, node.history_path)
-    put_there(node, node.segments[0], read_file(node.disk, node.segments[0])[:end])
+    plant_in_archive(node, node.segments[0], read_file(node.disk, node.segments[0])[:end])
     before = contents(node.disk)
     twin = make_node(node.disk, "/twin", segments=0)
     twin.cluster.put("a0", "another")
     twin.cluster.seal()
     path = twin.cluster.log.segments()[0].path
+
     with raises_with(RefusedByState, reason="two_logs") as refused:
         push_to(node.disk, path)
+
     assert f"neumann-admin restore --until latest --wal-dir {ARCHIVE}" in refused.value.remedy
     assert contents(node.disk) == before
 
@@ -113,25 +133,31 @@ def test_a_segment_is_not_archived_where_its_history_is_not(node: Node[SimDisk])
         push_to(node.disk, node.segments[0])
     assert f"wal-push --create {node.history_path} {ARCHIVE}" in refused.value.remedy
     assert contents(node.disk) == {}
+
     with pytest.raises(NotFound, match="/archive/wal"):
         push_to(node.disk, node.history_path, "/archive/wal")
     assert not node.disk.exists("/archive/wal")
 
 
 def test_the_remedy_names_a_history_file_that_is_there(node: Node[SimDisk]) -> None:
-    """It named raft/X.history of a node that had never written it, so following the remedy failed too."""
+    """Bug: the remedy named raft/X.history on a node that had never written it, so it failed too."""
+    # Without a history file, the remedy has a placeholder for the data directory.
     away = f"{ARCHIVE}.away"
     node.disk.rename(node.history_path, away)
     with raises_with(RefusedByState, "missing_history") as refused:
         push_to(node.disk, node.segments[0])
-    stamp = node.history_path.rpartition("/")[2]
-    assert f"wal-push --create DATA_DIR/raft/{stamp} {ARCHIVE}, with the data dir" in refused.value.remedy
+    history_name = name_of(node.history_path)
+    assert (
+        f"wal-push --create DATA_DIR/raft/{history_name} {ARCHIVE}, with the data dir" in refused.value.remedy
+    )
+
+    # With one, it has the real path, also for a segment in the node's scratch directory.
     node.disk.rename(away, node.history_path)
-    brought = f"{node.cluster.paths.scratch}/{node.segments[0].rpartition('/')[2]}"
+    in_scratch = f"{node.cluster.paths.scratch}/{name_of(node.segments[0])}"
     node.disk.make_dirs(node.cluster.paths.scratch)
-    write_new(node.disk, brought, read_file(node.disk, node.segments[0]))
+    write_new(node.disk, in_scratch, read_file(node.disk, node.segments[0]))
     with raises_with(RefusedByState, "missing_history") as refused:
-        push_to(node.disk, brought)
+        push_to(node.disk, in_scratch)
     assert f"wal-push --create {node.history_path} {ARCHIVE}" in refused.value.remedy
 
 
@@ -142,12 +168,18 @@ def test_a_later_timeline_starts_an_archive_only_with_create(node: Node[SimDisk]
         record._replace(timeline=record.timeline._replace(counter=2), parent=record.timeline, base_index=99)
     )
     path = write_history(node.disk, "/node", child)
+
+    # An empty archive takes the second timeline's history only with --create.
     with raises_with(RefusedByState, "missing_history"):
         push_to(node.disk, path)
     assert push_to(node.disk, path, create=True).did == "copied"
+
+    # An archive with the parent's history takes it without.
     node.disk.make_dirs("/old")
     push_to(node.disk, node.history_path, "/old")
     assert push_to(node.disk, path, "/old").did == "copied"
+
+    # --create is not for segments.
     with raises_with(BadInput, option="--create"):
         push_to(node.disk, node.segments[0], create=True)
 
@@ -156,29 +188,35 @@ def test_another_clusters_archive_is_refused(node: Node[SimDisk]) -> None:
     for path in node.files:
         push_to(node.disk, path)
     before = contents(node.disk)
+
     other = make_node(node.disk, "/other", seed=2)
     for path in other.files:
         with raises_with(WrongHistory, "owner") as refused:
             push_to(node.disk, path, create=path == other.history_path)
-        assert refused.value.exit_code == 6
-    node.disk.unlink(f"{ARCHIVE}/{node.history_path.rpartition('/')[2]}")
+        assert refused.value.exit_code == WrongHistory.exit_code
+
+    # Without the history file, the archived segments still identify the owner.
+    node.disk.unlink(f"{ARCHIVE}/{name_of(node.history_path)}")
     with pytest.raises(WrongHistory):
         push_to(node.disk, other.history_path)
-    del before[node.history_path.rpartition("/")[2]]
+    del before[name_of(node.history_path)]
     assert contents(node.disk) == before
 
 
 def test_a_part_identifies_the_owner_of_an_archive_without_a_history(node: Node[SimDisk]) -> None:
-    name = node.segments[0].rpartition("/")[2]
+    name = name_of(node.segments[0])
     write_new(node.disk, f"{ARCHIVE}/{name}{names.PART}", read_file(node.disk, node.segments[0]))
+
     with raises_with(WrongHistory, owner=node.cluster.manifest.history.cluster_id.hex()):
         push_to(node.disk, make_node(node.disk, "/other", seed=2).history_path)
+
     assert push_to(node.disk, node.history_path).did == "copied"
 
 
 def test_an_archive_that_cp_began_is_continued(node: Node[SimDisk]) -> None:
     for path in node.files[:2]:
-        put_there(node, path, read_file(node.disk, path))
+        plant_in_archive(node, path, read_file(node.disk, path))
+
     assert [push_to(node.disk, path).did for path in node.segments] == ["there", "copied"]
 
 
@@ -189,22 +227,28 @@ def test_a_segment_that_is_not_intact_is_not_archived(node: Node[SimDisk]) -> No
     push_to(node.disk, node.history_path)
     path = node.segments[0]
     good = read_file(node.disk, path)
+
+    # A bit is flipped, in every seventh byte in turn.
     for offset in range(0, len(good), 7):
         node.disk.unlink(path)
         write_new(node.disk, path, good[:offset] + bytes([good[offset] ^ 16]) + good[offset + 1 :])
         with pytest.raises(Corrupt):
             push_to(node.disk, path)
-    for kept in (0, 10, 64, len(good) - 1):
+
+    # The segment is truncated.
+    for kept in (0, 10, SEGMENT_HEADER_BYTES, len(good) - 1):
         node.disk.unlink(path)
         write_new(node.disk, path, good[:kept])
         with pytest.raises(Corrupt):
             push_to(node.disk, path)
-    assert list(contents(node.disk)) == [node.history_path.rpartition("/")[2]]
+
+    assert list(contents(node.disk)) == [name_of(node.history_path)]
 
 
 def test_an_open_segment_is_not_archived(node: Node[SimDisk]) -> None:
     node.cluster.put("uncommitted", 1)
     push_to(node.disk, node.history_path)
+
     with raises_with(RefusedByState, reason="open"):
         push_to(node.disk, node.cluster.log.segments()[-1].path)
 
@@ -212,8 +256,10 @@ def test_an_open_segment_is_not_archived(node: Node[SimDisk]) -> None:
 def test_files_that_do_not_belong_in_an_archive(node: Node[SimDisk]) -> None:
     with raises_with(BadInput, reason="name"):
         push_to(node.disk, "/node/n1/raft/vote")
+
     with pytest.raises(NotFound):
         push_to(node.disk, node.segments[0].replace("0001.wal", "0999.wal"))
+
     renamed = node.segments[0].replace("0001.wal", "0999.wal")
     write_new(node.disk, renamed, read_file(node.disk, node.segments[0]))
     with raises_with(Corrupt, reason="name"):
@@ -223,59 +269,73 @@ def test_files_that_do_not_belong_in_an_archive(node: Node[SimDisk]) -> None:
 # --- failures and kills --------------------------------------------------------------------------
 
 
+def node_with_archived_prefix(before: str) -> tuple[Node[SimDisk], bytes | None]:
+    """Return a node with one segment, and the bytes that its archive already has under that name."""
+    disk = SimDisk()
+    disk.make_dirs(ARCHIVE)
+    node = make_node(disk, segments=1)
+    push_to(disk, node.history_path)
+
+    data = read_file(disk, node.segments[0])
+    earlier = {"nothing": None, "a part": data[:70], "the whole": data}[before]
+    if earlier is not None:
+        plant_in_archive(node, node.segments[0], earlier)
+    return node, earlier
+
+
 @pytest.mark.parametrize("before", ["nothing", "a part", "the whole"])
 def test_every_crash_point(before: str) -> None:
-    """The power fails at each step, and again while the push is repeated. The name never leads to anything
-    but a whole copy or the earlier file. The same push then succeeds, and after that nothing is lost."""
+    """The push is interrupted at each disk operation, and again while it is repeated.
 
-    def prepared() -> tuple[SimDisk, Node[SimDisk]]:
-        disk = SimDisk()
-        disk.make_dirs(ARCHIVE)
-        made = make_node(disk, segments=1)
-        push_to(disk, made.history_path)
-        data = read_file(disk, made.segments[0])
-        if before != "nothing":
-            put_there(made, made.segments[0], data[:70] if before == "a part" else data)
-        return disk, made
+    The archive always has either the complete segment or the earlier file under that name.
+    """
+    # An undisturbed push shows how many disk operations there are.
+    node, earlier = node_with_archived_prefix(before)
+    path = node.segments[0]
+    operations_before = node.disk.operations
+    push_to(node.disk, path)
+    steps = node.disk.operations - operations_before
+    data = read_file(node.disk, path)
+    archived_path = f"{ARCHIVE}/{name_of(path)}"
 
-    disk, node = prepared()
-    begin = disk.operations
-    push_to(disk, node.segments[0])
-    steps = disk.operations - begin
-    path, data = node.segments[0], read_file(disk, node.segments[0])
-    there = f"{ARCHIVE}/{path.rpartition('/')[2]}"
-    allowed: list[bytes | None] = [data, {"nothing": None, "a part": data[:70], "the whole": data}[before]]
     for step in range(steps + 1):
         for seed in range(6):
-            disk, node = prepared()
+            node, _ = node_with_archived_prefix(before)
+            disk = node.disk
             disk.crash_at = disk.operations + step
             rng = random.Random(seed)
-            for again in range(4):
+
+            # Up to three attempts are interrupted: by a power failure for odd seeds, or else by a kill.
+            for attempt in range(4):
                 try:
-                    push_to(disk, path, token=bytes([again] * 8))
+                    push_to(disk, path, token=bytes([attempt] * 8))
                 except SimCrash:
                     disk = disk.crash(rng) if seed % 2 else disk.kill()
-                    found = read_file(disk, there) if disk.exists(there) else None
-                    assert found in allowed
-                    disk.crash_at = disk.operations + rng.randrange(steps + 1) if again < 2 else None
+                    archived = read_file(disk, archived_path) if disk.exists(archived_path) else None
+                    assert archived in (data, earlier)
+                    disk.crash_at = disk.operations + rng.randrange(steps + 1) if attempt < 2 else None
                 else:
                     break
+
+            # The successful push survives a power failure, and no temporary file stays.
             disk = disk.crash(rng)
             assert push_to(disk, path).did == "there"
-            assert read_file(disk, there) == data
-            assert len(disk.list(ARCHIVE)) == 2
+            assert read_file(disk, archived_path) == data
+            assert len(disk.list(ARCHIVE)) == 2  # the history file and the segment
 
 
 def test_a_full_destination_takes_it_when_there_is_space_again(node: Node[SimDisk]) -> None:
     push_to(node.disk, node.history_path)
     before = contents(node.disk)
-    room = node.disk.capacity_bytes
-    node.disk.capacity_bytes -= node.disk.free_bytes("/") - 100
+    capacity_bytes = node.disk.capacity_bytes
+    node.disk.capacity_bytes -= node.disk.free_bytes("/") - 100  # Leaves 100 bytes free.
+
     with pytest.raises(DiskFull, match="free some space") as refused:
         push_to(node.disk, node.segments[0])
-    assert refused.value.exit_code == 8
+    assert refused.value.exit_code == DiskFull.exit_code
     assert contents(node.disk) == before
-    node.disk.capacity_bytes = room
+
+    node.disk.capacity_bytes = capacity_bytes
     assert push_to(node.disk, node.segments[0]).did == "copied"
 
 
@@ -283,44 +343,47 @@ def test_a_full_destination_takes_it_when_there_is_space_again(node: Node[SimDis
 def test_a_failed_fsync_is_no_success(node: Node[SimDisk], part: str) -> None:
     push_to(node.disk, node.history_path)
     node.disk.fail_sync(part)
+
     with pytest.raises(Unavailable, match="Input/output error"):
         push_to(node.disk, node.segments[0])
+
     push_to(node.disk, node.segments[0])
     after = node.disk.crash(random.Random(1))
-    assert read_file(after, f"{ARCHIVE}/{node.segments[0].rpartition('/')[2]}") == read_file(
-        after, node.segments[0]
-    )
+    assert read_file(after, f"{ARCHIVE}/{name_of(node.segments[0])}") == read_file(after, node.segments[0])
 
 
 def test_an_unsynced_copy_whose_fsync_fails_is_made_again(node: Node[SimDisk]) -> None:
     """After a failed fsync the kernel takes the pages for clean, so a second fsync would write nothing."""
     push_to(node.disk, node.history_path)
     path = node.segments[0]
-    there = f"{ARCHIVE}/{path.rpartition('/')[2]}"
-    file = node.disk.open(there, write=True, create=True)
+    archived_path = f"{ARCHIVE}/{name_of(path)}"
+    file = node.disk.open(archived_path, write=True, create=True)
     file.pwrite(read_file(node.disk, path), 0)
     file.close()
     node.disk.sync_dir(ARCHIVE)
-    node.disk.fail_sync(there)
+    node.disk.fail_sync(archived_path)
+
     assert push_to(node.disk, path).did == "replaced"
     after = node.disk.crash(random.Random(1))
-    assert read_file(after, there) == read_file(after, path)
+    assert read_file(after, archived_path) == read_file(after, path)
 
 
 def test_leftovers_of_killed_pushes_do_not_fill_the_archive(node: Node[SimDisk]) -> None:
     push_to(node.disk, node.history_path)
-    name = node.segments[0].rpartition("/")[2]
+    name = name_of(node.segments[0])
     for number in range(3):
         write_new(node.disk, f"{ARCHIVE}/{name}.{number}.tmp", b"x" * 100)
     write_new(node.disk, f"{ARCHIVE}/mine.tmp", b"not ours")
     write_new(node.disk, f"{ARCHIVE}/{name}.part.0.tmp", b"wal-receive is writing this")
+
     push_to(node.disk, node.segments[0])
-    kept = [node.history_path.rpartition("/")[2], name, f"{name}.part.0.tmp", "mine.tmp"]
+
+    kept = [name_of(node.history_path), name, f"{name}.part.0.tmp", "mine.tmp"]
     assert node.disk.list(ARCHIVE) == sorted(kept)
 
 
-class Interleaved(SimDisk):
-    """Lets somebody else act once, just before a link is made."""
+class DiskWithLinkHook(SimDisk):
+    """A disk that calls `before_link` once, just before it creates a hard link."""
 
     before_link: Callable[[], object] | None = None
 
@@ -332,19 +395,23 @@ class Interleaved(SimDisk):
 
 
 def test_a_push_whose_temporary_copy_was_taken_fails_cleanly() -> None:
-    """Two programs push one segment at once. The later push removes what looks like a leftover."""
-    disk = Interleaved()
+    """Two programs push one segment concurrently. The later push removes what looks like a leftover."""
+    disk = DiskWithLinkHook()
     disk.make_dirs(ARCHIVE)
     node = make_node(disk)
     path = node.segments[0]
     push_to(disk, node.history_path)
-    temporary = f"{path.rpartition('/')[2]}.{b'12345678'.hex()}0.tmp"
+
+    # The temporary file, whose name has the default token of `push_to`, disappears before it is linked.
+    temporary = f"{name_of(path)}.{b'12345678'.hex()}0.tmp"
     disk.before_link = lambda: disk.unlink(f"{ARCHIVE}/{temporary}")
     with pytest.raises(Unavailable, match="another process"):
         push_to(disk, path)
+
+    # This time the other push also archives the segment.
     disk.before_link = lambda: push_to(disk, path, token=b"overtakes")
     assert push_to(disk, path).did == "there", "the other push has done it"
-    assert contents(disk) == expected(node, 2)
+    assert contents(disk) == expected(node, count=2)
 
 
 # --- the real program ----------------------------------------------------------------------------
@@ -352,6 +419,7 @@ def test_a_push_whose_temporary_copy_was_taken_fails_cleanly() -> None:
 
 @pytest.mark.integration
 def test_sigkill_at_random_moments_and_the_same_command_again(tmp_path: Path) -> None:
+    # A large segment, so that a kill can hit the copy.
     disk = RealDisk()
     node = make_node(disk, str(tmp_path / "node"), segments=0)
     for number in range(300):
@@ -361,14 +429,20 @@ def test_sigkill_at_random_moments_and_the_same_command_again(tmp_path: Path) ->
     archive = tmp_path / "archive"
     archive.mkdir()
     push_to(disk, node.history_path, str(archive))
+
+    # Time an undisturbed run.
     command = [str(ADMIN), "wal-push", path, str(archive)]
     began = time.monotonic()
     assert subprocess.run(command, check=False).returncode == 0
     took_s = time.monotonic() - began
-    there, data = archive / path.rpartition("/")[2], Path(path).read_bytes()
-    killed, rng = 0, random.Random(1)
+    archived_path = archive / name_of(path)
+    data = Path(path).read_bytes()
+
+    # Kill further runs in their second half. The archive has the complete segment or none.
+    killed = 0
+    rng = random.Random(1)
     for _ in range(5):
-        there.unlink(missing_ok=True)
+        archived_path.unlink(missing_ok=True)
         process = subprocess.Popen(command, stdout=subprocess.DEVNULL)
         time.sleep(took_s * rng.uniform(0.5, 1.0))
         process.send_signal(signal.SIGKILL)
@@ -376,8 +450,13 @@ def test_sigkill_at_random_moments_and_the_same_command_again(tmp_path: Path) ->
             killed += 1
         else:  # the first run was timed on a busier machine
             took_s /= 2
-        assert not there.exists() or there.read_bytes() == data
+        assert not archived_path.exists() or archived_path.read_bytes() == data
+
+    # The same command then succeeds, and removes the leftovers.
     assert subprocess.run(command, check=False).returncode == 0
-    assert sorted(p.name for p in archive.iterdir()) == sorted([Path(node.history_path).name, there.name])
-    assert there.read_bytes() == data
+
+    assert sorted(p.name for p in archive.iterdir()) == sorted(
+        [Path(node.history_path).name, archived_path.name]
+    )
+    assert archived_path.read_bytes() == data
     assert killed

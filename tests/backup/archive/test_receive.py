@@ -1,4 +1,9 @@
-"""wal-receive with a real node: committed entries are in the archive at once, even after a kill."""
+"""wal-receive streams committed entries into the archive immediately, and resumes after a kill.
+
+It appends the frames of the open segment to a part (`*.part`). When the segment is sealed, it is "closed":
+the complete `*.wal` file replaces its parts. The first tests use a real node and a `Receiving`, whose
+`through` is the last index reported as received. The later ones feed frames directly to a `PartWriter`.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,7 @@ from neumann.errors import ArchiveGap, NotFound, Unavailable, WrongHistory
 from neumann.format import command, frame, names, special
 from neumann.format import history as history_format
 from neumann.format.frame import Frame, Kind, decode_run
+from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.special import Marker
 from neumann.node.node import Node
 from tests.backup.archive.archiving import HISTORY
@@ -43,10 +49,12 @@ from tests.support.nodes import config_of, one_node, put, start, write_rows
 from tests.support.polling import until
 from tests.support.pushing import contents, write_history
 
+FRAMES_PER_SEGMENT = 20  # in `frames_of_log`
+
 
 @contextlib.asynccontextmanager
-async def node_at(root: Path) -> AsyncIterator[tuple[Node, Receiving]]:
-    """A node that answers RPC, and a receiver for it."""
+async def node_and_receiver(root: Path) -> AsyncIterator[tuple[Node, Receiving]]:
+    """Run a single node that leads. Yields it, and a receiver for it that is not running yet."""
     config = config_of(root)
     archive = root / "archive"
     archive.mkdir(exist_ok=True)
@@ -58,7 +66,7 @@ async def node_at(root: Path) -> AsyncIterator[tuple[Node, Receiving]]:
         await running.stop()
 
 
-def commit_of(node: Node) -> int:
+def commit_index(node: Node) -> int:
     assert node.replica is not None
     return node.replica.raft.commit_index
 
@@ -69,35 +77,37 @@ def seal(node: Node) -> None:
 
 
 def archived_end(archive: Path) -> int:
-    """The last entry that a restore from this archive would have."""
-    found = survey(DISK, source(DISK, wal_dir=str(archive)), bodies=True)
-    assert not found.check.problems
-    assert len(found.check.ranges) == 1
-    assert found.check.ranges[0].first_index == 1
-    (window,) = next(iter(found.recoverable.values()))
-    assert window.last_index == found.check.ranges[0].last_index
+    """Return the last index that a restore from this archive would have. Asserts that its log is intact."""
+    surveyed = survey(DISK, source(DISK, wal_dir=str(archive)), bodies=True)
+    assert not surveyed.check.problems
+    assert len(surveyed.check.ranges) == 1
+    assert surveyed.check.ranges[0].first_index == 1
+
+    (window,) = next(iter(surveyed.recoverable.values()))
+    assert window.last_index == surveyed.check.ranges[0].last_index
     return window.last_index
 
 
 async def test_frames_are_there_as_they_commit_and_segments_as_they_are_sealed(tmp_path: Path) -> None:
-    async with node_at(tmp_path) as (node, receiving), receiving.running():
+    async with node_and_receiver(tmp_path) as (node, receiving), receiving.running():
         for number in range(3):
             await write_rows(node, range(50), number)
-            await until(lambda: receiving.through == commit_of(node), "what is committed is received")
-            assert archived_end(receiving.archive) == commit_of(node)
+            await until(lambda: receiving.through == commit_index(node), "what is committed is received")
+            assert archived_end(receiving.archive) == commit_index(node)
             seal(node)
         await write_rows(node, range(10))
-        await until(lambda: receiving.through == commit_of(node), "all is received")
+        await until(lambda: receiving.through == commit_index(node), "all is received")
+
+        # The archive has the sealed segments, a prefix of the open one, and the history file.
         assert node.replica is not None
         segments = {s.name: Path(s.path) for s in node.replica.wal.segments() if s.sealed}
-        there = {path.name: path.read_bytes() for path in receiving.archive.iterdir()}
-        assert {name: path.read_bytes() for name, path in segments.items()} == {
-            name: data for name, data in there.items() if names.parse_segment(name)
-        }
-        (part,) = [name for name in there if names.parse_part(name)]
+        archived = {path.name: path.read_bytes() for path in receiving.archive.iterdir()}
+        archived_segments = {name: data for name, data in archived.items() if names.parse_segment(name)}
+        assert archived_segments == {name: path.read_bytes() for name, path in segments.items()}
+        (part,) = [name for name in archived if names.parse_part(name)]
         open_segment = Path(node.replica.wal.segments()[-1].path).read_bytes()
-        assert open_segment.startswith(there[part])
-        assert len(there) == len(segments) + 2
+        assert open_segment.startswith(archived[part])
+        assert len(archived) == len(segments) + 2
 
 
 class SlowToClose(DirectoryBackend):
@@ -111,25 +121,33 @@ class SlowToClose(DirectoryBackend):
 
 
 async def test_the_next_segment_is_received_while_one_is_closed(tmp_path: Path) -> None:
-    """Bug: nothing was received while a whole segment was on its way, so a large one cost seconds."""
-    async with node_at(tmp_path) as (node, receiving):
+    """Bug: nothing was received while a sealed segment was uploaded, so a large one cost seconds."""
+    async with node_and_receiver(tmp_path) as (node, receiving):
         async with receiving.running():
             await until(lambda: receiving.through > 0, "the archive has begun")
+
+        # Start a receiver that blocks whenever it closes a segment.
         io_thread, net = RealIoThread("close"), RealNet()
         slow = SlowToClose(DISK, str(receiving.archive), b"87654321")
-        closer, target = Closer(slow, io_thread), receiving.target()
+        closer = Closer(slow, io_thread)
+        target = receiving.target()
         task = asyncio.create_task(
             receive(Source(net.call, [receiving.address]), target, receiving.report, closer=closer)
         )
+
+        # While a segment waits to be closed, new writes reach the archive.
         seal(node)
         await until(lambda: len(closer.waiting) == 1, "a segment is being closed")
         await write_rows(node, range(50))
-        await until(lambda: receiving.through == commit_of(node), "what is committed is received")
+        await until(lambda: receiving.through == commit_index(node), "what is committed is received")
         assert not [*receiving.archive.glob("*.wal")]
-        assert archived_end(receiving.archive) == commit_of(node)
+        assert archived_end(receiving.archive) == commit_index(node)
+
+        # Let the close finish.
         slow.may_close.set()
         await until(lambda: [*receiving.archive.glob("*.wal")] and not closer.waiting, "it is closed")
-        assert archived_end(receiving.archive) == commit_of(node)
+        assert archived_end(receiving.archive) == commit_index(node)
+
         task.cancel()
         await asyncio.wait([task])
         await net.close()
@@ -137,75 +155,94 @@ async def test_the_next_segment_is_received_while_one_is_closed(tmp_path: Path) 
 
 
 async def test_a_receiver_continues_where_it_was(tmp_path: Path) -> None:
-    """After a part that is whole, torn, or without frames or a header; after its segment was sealed."""
-    async with node_at(tmp_path) as (node, receiving):
-        for cut in (None, 0, 1, 40, 64, 100, -1, -40):
+    """It resumes after a part that is intact, torn, or without frames or a header, and after a seal."""
+    async with node_and_receiver(tmp_path) as (node, receiving):
+        # The part is truncated to this size; a negative one counts from its end.
+        for cut in (None, 0, 1, 40, SEGMENT_HEADER_BYTES, 100, -1, -40):
             async with receiving.running():
                 await write_rows(node, range(20), str(cut))
-                await until(lambda: receiving.through == commit_of(node), "received")
+                await until(lambda: receiving.through == commit_index(node), "received")
             (part,) = receiving.archive.glob("*.part")
             if cut is not None:
                 part.write_bytes(part.read_bytes()[:cut])
-            if cut in (64, -1):
+            if cut in (SEGMENT_HEADER_BYTES, -1):
                 seal(node)
             await write_rows(node, range(20))
+
         async with receiving.running():
-            await until(lambda: receiving.through == commit_of(node), "received")
-        assert archived_end(receiving.archive) == commit_of(node)
+            await until(lambda: receiving.through == commit_index(node), "received")
+        assert archived_end(receiving.archive) == commit_index(node)
 
 
 async def test_a_part_that_was_sealed_by_a_killed_receiver_gets_its_name(tmp_path: Path) -> None:
-    async with node_at(tmp_path) as (node, receiving):
+    async with node_and_receiver(tmp_path) as (node, receiving):
         await write_rows(node, range(20))
         seal(node)
         async with receiving.running():
             # The seal is only proposed so far; every committed entry may be received before it.
             await until(lambda: any(receiving.archive.glob("*.wal")), "the sealed segment is received")
-            await until(lambda: receiving.through == commit_of(node), "received")
-        whole = sorted(receiving.archive.glob("*.wal"))
-        part = Path(f"{whole[-1]}{names.PART}")
+            await until(lambda: receiving.through == commit_index(node), "received")
+
+        # Turn the last segment back into a part, as if the receiver had been killed before closing it.
+        segments = sorted(receiving.archive.glob("*.wal"))
+        part = Path(f"{segments[-1]}{names.PART}")
         for other in receiving.archive.glob("*.part"):
             other.unlink()
-        part.write_bytes(whole[-1].read_bytes())
-        whole[-1].unlink()
+        part.write_bytes(segments[-1].read_bytes())
+        segments[-1].unlink()
+
         async with receiving.running():
-            await until(lambda: receiving.through == commit_of(node), "received")
-        assert whole == sorted(receiving.archive.glob("*.wal"))
+            await until(lambda: receiving.through == commit_index(node), "received")
+
+        assert segments == sorted(receiving.archive.glob("*.wal"))
         assert not part.exists()
 
 
 async def test_consul_6669_only_committed_frames_of_the_own_log_are_read(tmp_path: Path) -> None:
-    """A second cluster joined the first by mistake. A request for the log says whose log it wants."""
+    """In Consul, a second cluster joined the first by mistake. Here a request says whose log it wants."""
     async with one_node(config_of(tmp_path)) as node:
         await write_rows(node, range(10))
         assert node.replica is not None
-        own, commit = node.replica.identity, commit_of(node)
+        cluster_id = node.replica.identity.cluster_id
+        timeline = str(node.replica.identity.timeline)
+        commit = commit_index(node)
         base = node.replica.wal.base
-        asked = [own.cluster_id, str(own.timeline), base.index, base.chain, 4096, 0.0]
-        reached, _, data = await node.call("log.read", asked)
+
+        async def read_log(cluster_id: bytes, after: int, chain: int, wait_s: float = 0.0) -> Any:
+            """Request up to 4 KiB after the entry with this index and chain checksum."""
+            return await node.call("log.read", [cluster_id, timeline, after, chain, 4096, wait_s])
+
+        reached, _, data = await read_log(cluster_id, base.index, base.chain)
         frames = decode_run(data)
         assert reached >= commit
         assert frames[-1].header.last_index <= reached
+
+        # Requests for another cluster, beyond the log, or with a wrong checksum get no entries.
+        other_cluster_id = b"x" * 16
         with pytest.raises(WrongHistory, match="was requested"):
-            await node.call("log.read", [b"x" * 16, *asked[1:]])
+            await read_log(other_cluster_id, base.index, base.chain)
         with pytest.raises(WrongHistory, match="this node is of cluster"):
-            await node.call("segment.find", [b"x" * 16, asked[1], 1])
-        assert await node.call("segment.find", [*asked[:2], commit + 1000]) == []
+            await node.call("segment.find", [other_cluster_id, timeline, 1])
+        assert await node.call("segment.find", [cluster_id, timeline, commit + 1000]) == []
         with pytest.raises(WrongHistory, match="does not continue"):
-            await node.call("log.read", [*asked[:3], 7, 4096, 0.0])
-        last = frames[-1].header
+            await read_log(cluster_id, base.index, chain=7)
+
+        # At the end of the log, a request waits for its time limit, and returns nothing.
+        end = frames[-1].header.end
         began = asyncio.get_running_loop().time()
-        again = await node.call("log.read", [*asked[:2], *last.end[::2], 4096, 0.2])
-        assert again[2] == b""
+        _, _, data = await read_log(cluster_id, end.index, end.chain, wait_s=0.2)
+        assert data == b""
         assert asyncio.get_running_loop().time() - began >= 0.2
 
 
 @pytest.mark.integration
 async def test_a_log_that_was_dropped_before_it_was_received_is_a_gap(tmp_path: Path) -> None:
-    async with node_at(tmp_path) as (node, receiving):
+    async with node_and_receiver(tmp_path) as (node, receiving):
         await write_rows(node, range(10))
         async with receiving.running():
-            await until(lambda: receiving.through == commit_of(node), "received")
+            await until(lambda: receiving.through == commit_index(node), "received")
+
+        # While the receiver is stopped, the node writes more, and drops the log before its snapshot.
         assert node.replica is not None
         for _ in range(3):
             await write_rows(node, range(10))
@@ -215,6 +252,7 @@ async def test_a_log_that_was_dropped_before_it_was_received_is_a_gap(tmp_path: 
         assert dropped is not None
         replica.raft.compact_to(replica.wal.base)
         dropped.run()
+
         with pytest.raises((ArchiveGap, NotFound)) as refused:
             await asyncio.wait_for(receiving.run(), 10)
         assert isinstance(refused.value, ArchiveGap)
@@ -232,31 +270,32 @@ async def test_to_another_host_and_to_a_store(
         monkeypatch.setenv(name, value)
     (tmp_path / "there").mkdir()
     store = f"s3://{remotes.BUCKET}/{uuid.uuid4()}"
-    place = f"backup:{tmp_path}/there" if kind == "host" else store
-    places, net = Backends(DISK), RealNet()
+    location = f"backup:{tmp_path}/there" if kind == "host" else store
+    backends, net = Backends(DISK), RealNet()
+
     try:
-        async with node_at(tmp_path) as (node, receiving):
+        async with node_and_receiver(tmp_path) as (node, receiving):
             for _ in range(2):
                 await write_rows(node, range(20))
-                target = places.backend(place)
+                target = backends.backend(location)
                 await receive(Source(net.call, [receiving.address]), target, receiving.report, once=True)
-                assert receiving.through >= commit_of(node) - 1
+                assert receiving.through >= commit_index(node) - 1
                 seal(node)
             await receive(Source(net.call, [receiving.address]), target, receiving.report, once=True)
-            found = survey(places, source(places, wal_dir=place), bodies=True)
-            assert not found.check.problems
-            assert found.check.ranges[0].last_index == receiving.through
+
+            surveyed = survey(backends, source(backends, wal_dir=location), bodies=True)
+            assert not surveyed.check.problems
+            assert surveyed.check.ranges[0].last_index == receiving.through
             assert any(names.parse_segment(name) for name in target.list())
     finally:
-        places.close()
+        backends.close()
         await net.close()
 
 
 @pytest.mark.integration
 async def test_sigkill_at_random_moments_under_load(tmp_path: Path) -> None:
-    """The real program is killed and restarted: it never has less than it reported, and finally
-    everything."""
-    async with node_at(tmp_path) as (node, receiving):
+    """A receiver process is killed four times under load. Another then completes an intact archive."""
+    async with node_and_receiver(tmp_path) as (node, receiving):
         script = (
             "import asyncio, sys\nfrom pathlib import Path\n"
             "from tests.backup.archive.receiving import Receiving\n"
@@ -280,186 +319,201 @@ async def test_sigkill_at_random_moments_under_load(tmp_path: Path) -> None:
             await asyncio.sleep(pause_s)
             process.send_signal(signal.SIGKILL)
             await asyncio.to_thread(process.wait)
+
         stop.set()
         await loading
         async with receiving.running():
-            await until(lambda: receiving.through == commit_of(node), "received")
-        assert archived_end(receiving.archive) == commit_of(node)
+            await until(lambda: receiving.through == commit_index(node), "received")
+        assert archived_end(receiving.archive) == commit_index(node)
     assert check_log(Catalog(DISK, str(receiving.archive)), bodies=True).problems == []
 
 
-def test_parts_of_other_timelines_are_left_alone(tmp_path: Path) -> None:
-    other = names.segment_name(HISTORY.timeline._replace(counter=9), 1) + names.PART
-    (tmp_path / other).write_bytes(b"x")
-    parts = PartWriter(
-        DirectoryBackend(DISK, str(tmp_path), b"12345678"), LogDescription(HISTORY, HISTORY.base)
-    )
-    parts.resume()
-    assert (tmp_path / other).read_bytes() == b"x"
-    assert parts.last == HISTORY.base
+def resumed_writer(target: Backend) -> PartWriter:
+    """Return the writer of a receiver that has just started. Its `last` is the end of the archived log."""
+    writer = PartWriter(target, LogDescription(HISTORY, HISTORY.base))
+    writer.resume()
+    return writer
 
 
-def test_data_after_a_failed_fsync_is_written_again() -> None:
-    """Bug: a receiver continued after an append whose fsync had failed. It called data durable that never
-    reached the disk, because the next fsync took the pages for clean."""
-    disk, frames = SimDisk(), list[Frame]()
-    disk.make_dirs("/archive")
-    end = HISTORY.base
-    for number in range(3):
-        row = command.encode_put("t", f"k{number}", command.pack_value("x" * 600))
-        frames.append(frame.encode(Kind.DATA, end.index + 1, 1, number + 1, end.chain, [row]))
-        end = frames[-1].header.end
-
-    def resumed() -> PartWriter:
-        parts = PartWriter(
-            DirectoryBackend(disk, "/archive", b"12345678"), LogDescription(HISTORY, HISTORY.base)
-        )
-        parts.resume()
-        return parts
-
-    parts = resumed()
-    parts.accept(frames[:1])
-    disk.fail_sync(names.PART)
-    with pytest.raises(OSError, match="Input/output"):
-        parts.accept(frames[1:2])
-    parts = resumed()
-    parts.accept([one for one in frames if one.header.first_index > parts.last.index])
-    disk = disk.crash(Random(0))
-    assert resumed().last == end
+def directory(disk: Any, path: str | Path = "/archive") -> DirectoryBackend:
+    return DirectoryBackend(disk, str(path), b"12345678")
 
 
-def test_a_store_gets_bounded_parts() -> None:
-    """Bug: an object can't grow, so each append sent the whole part again: 100 times the log. Parts that are
-    bounded are one log to every reader, whenever the receiver is killed, and after one has lost its end."""
-    disk, end = SimDisk(), HISTORY.base
-    disk.make_dirs("/archive")
-    write_history(disk, "/archive", HISTORY)
-    frames = list[Frame]()
-    for number in range(1, 41):
-        row = command.encode_put("t", f"k{number}", command.pack_value("x" * 600))
-        kind, body = (Kind.DATA, row) if number % 20 else special.encode(Marker(seal=True))
-        frames.append(frame.encode(kind, end.index + 1, 1, number, end.chain, [body]))
-        end = frames[-1].header.end
-
-    def resumed() -> PartWriter:
-        target = DirectoryBackend(disk, "/archive", b"12345678")
-        target.capabilities = target.capabilities._replace(append=False)
-        parts = PartWriter(target, LogDescription(HISTORY, HISTORY.base))
-        parts.resume()
-        return parts
-
-    def parts_there() -> dict[str, bytes]:
-        there = contents(disk, "/archive")
-        return {name: data for name, data in there.items() if names.parse_part(name)}
-
-    parts, before = resumed(), dict[str, bytes]()
-    for number, one in enumerate(frames, 1):
-        parts.accept([one])
-        found = check_log(Catalog(disk, "/archive"), bodies=True)
-        assert not found.problems
-        assert [run.last_index for run in found.ranges] == [number]
-        assert all(len(data) < 6 * 700 for data in parts_there().values())
-        if number % 4 == 0:
-            parts = resumed()
-            assert parts.last.index == number
-        if number % 20 == 0:
-            for name, data in before.items():  # as if the receiver was killed before it had removed them
-                write_new(disk, f"/archive/{name}", data)
-            assert not check_log(Catalog(disk, "/archive"), bodies=True).problems
-            parts = resumed()
-            assert not parts_there()
-            assert parts.last.index == number
-        before = dict(list(parts_there().items())[2:])
+def disk_with_history() -> SimDisk:
+    """Return a simulated disk whose /archive has only the history file."""
     disk = SimDisk()
     disk.make_dirs("/archive")
     write_history(disk, "/archive", HISTORY)
-    resumed().accept(frames[:1])
-    parts = resumed()
-    for one in frames[1:9]:
-        parts.accept([one])
-    second = sorted(parts_there())[1]
-    cut = parts_there()[second][:-1]
-    disk.unlink(f"/archive/{second}")
-    write_new(disk, f"/archive/{second}", cut)
-    parts = resumed()
-    assert parts.last.index < 9
-    assert len(parts_there()) == 1
-    parts.accept(frames[parts.last.index :])
-    assert not check_log(Catalog(disk, "/archive"), bodies=True).problems
-    assert not parts_there()
+    return disk
 
 
 def frames_of_log(count: int) -> list[Frame]:
-    """A log after HISTORY; each twentieth frame seals its segment."""
-    frames, end = list[Frame](), HISTORY.base
+    """Return frames with one entry each: a put of 600 bytes, or a seal at the end of each segment."""
+    frames = list[Frame]()
+    end = HISTORY.base
     for number in range(1, count + 1):
         row = command.encode_put("t", f"k{number}", command.pack_value("x" * 600))
-        kind, body = (Kind.DATA, row) if number % 20 else special.encode(Marker(seal=True))
+        kind, body = (Kind.DATA, row) if number % FRAMES_PER_SEGMENT else special.encode(Marker(seal=True))
         frames.append(frame.encode(kind, end.index + 1, 1, number, end.chain, [body]))
         end = frames[-1].header.end
     return frames
 
 
-@pytest.mark.parametrize("sealed", [0, 20])
-@pytest.mark.parametrize("copied_bytes", [0, 30, 64, 3000])
+def test_parts_of_other_timelines_are_left_alone(tmp_path: Path) -> None:
+    other = names.segment_name(HISTORY.timeline._replace(counter=9), 1) + names.PART
+    (tmp_path / other).write_bytes(b"x")
+
+    writer = resumed_writer(directory(DISK, tmp_path))
+
+    assert (tmp_path / other).read_bytes() == b"x"
+    assert writer.last == HISTORY.base
+
+
+def test_data_after_a_failed_fsync_is_written_again() -> None:
+    """Bug: a receiver continued after an append whose fsync had failed.
+
+    It called data durable that never reached the disk, because the next fsync took the pages for clean.
+    """
+    disk = SimDisk()
+    disk.make_dirs("/archive")
+    frames = frames_of_log(3)
+
+    # The fsync of the second frame fails.
+    writer = resumed_writer(directory(disk))
+    writer.accept(frames[:1])
+    disk.fail_sync(names.PART)
+    with pytest.raises(OSError, match="Input/output"):
+        writer.accept(frames[1:2])
+
+    # The receiver restarts and writes the rest. Then the power fails.
+    writer = resumed_writer(directory(disk))
+    writer.accept([later for later in frames if later.header.first_index > writer.last.index])
+    disk = disk.crash(Random(0))
+
+    assert resumed_writer(directory(disk)).last == frames[-1].header.end
+
+
+def resumed_writer_without_append(disk: SimDisk) -> PartWriter:
+    """Return a writer to a directory that cannot append to a file, like an object store."""
+    target = directory(disk)
+    target.capabilities = target.capabilities._replace(append=False)
+    return resumed_writer(target)
+
+
+def parts_on(disk: SimDisk) -> dict[str, bytes]:
+    return {name: data for name, data in contents(disk, "/archive").items() if names.parse_part(name)}
+
+
+def test_a_store_gets_bounded_parts() -> None:
+    """Bug: an object cannot grow, so each append sent the whole part again: 100 times the log.
+
+    Several small parts must read as one log, whenever the receiver is killed, and after one has lost its end.
+    """
+    frames = frames_of_log(2 * FRAMES_PER_SEGMENT)
+    part_bytes_max = 6 * 700  # about six frames
+
+    # Write two segments frame by frame, and restart after every fourth frame.
+    disk = disk_with_history()
+    writer = resumed_writer_without_append(disk)
+    leftovers: dict[str, bytes] = {}
+    for index, next_frame in enumerate(frames, 1):
+        writer.accept([next_frame])
+        check = check_log(Catalog(disk, "/archive"), bodies=True)
+        assert not check.problems
+        assert [run.last_index for run in check.ranges] == [index]
+        assert all(len(data) < part_bytes_max for data in parts_on(disk).values())
+
+        if index % 4 == 0:
+            writer = resumed_writer_without_append(disk)
+            assert writer.last.index == index
+
+        # After a seal, bring parts back, as if the receiver was killed when it had removed only two.
+        if index % FRAMES_PER_SEGMENT == 0:
+            for name, data in leftovers.items():
+                write_new(disk, f"/archive/{name}", data)
+            assert not check_log(Catalog(disk, "/archive"), bodies=True).problems
+            writer = resumed_writer_without_append(disk)
+            assert not parts_on(disk)
+            assert writer.last.index == index
+        leftovers = dict(list(parts_on(disk).items())[2:])
+
+    # In a new archive with nine frames, the second part loses its last byte.
+    disk = disk_with_history()
+    resumed_writer_without_append(disk).accept(frames[:1])
+    writer = resumed_writer_without_append(disk)
+    for next_frame in frames[1:9]:
+        writer.accept([next_frame])
+    second = sorted(parts_on(disk))[1]
+    truncated = parts_on(disk)[second][:-1]
+    disk.unlink(f"/archive/{second}")
+    write_new(disk, f"/archive/{second}", truncated)
+
+    # The receiver goes back, and completes the log from there.
+    writer = resumed_writer_without_append(disk)
+    assert writer.last.index < 9
+    assert len(parts_on(disk)) == 1
+    writer.accept(frames[writer.last.index :])
+    assert not check_log(Catalog(disk, "/archive"), bodies=True).problems
+    assert not parts_on(disk)
+
+
+@pytest.mark.parametrize("sealed", [0, FRAMES_PER_SEGMENT])
+@pytest.mark.parametrize("copied_bytes", [0, 30, SEGMENT_HEADER_BYTES, 3000])
 def test_a_half_copied_segment_is_not_the_end_of_the_archive(
     tmp_path: Path, sealed: int, copied_bytes: int
 ) -> None:
     """Bug: beside `cp %p DIR/%f`, a receiver resumed inside the copy. It deleted its own longer part, and
     stored the rest as an overlapping segment."""
-    frames = frames_of_log(sealed + 21)
+    frames = frames_of_log(sealed + FRAMES_PER_SEGMENT + 1)
     write_history(DISK, str(tmp_path), HISTORY)
 
-    def resumed() -> PartWriter:
-        parts = PartWriter(
-            DirectoryBackend(DISK, str(tmp_path), b"12345678"), LogDescription(HISTORY, HISTORY.base)
-        )
-        parts.resume()
-        return parts
-
-    resumed().accept(frames[: sealed + 10])
+    # The receiver has ten frames of a segment in a part, and cp has copied the start of that segment.
+    resumed_writer(directory(DISK, tmp_path)).accept(frames[: sealed + 10])
     (part,) = tmp_path.glob("*.part")
     part.with_suffix("").write_bytes(part.read_bytes()[:copied_bytes])
-    parts = resumed()
-    assert parts.last.index == sealed + 10
+
+    writer = resumed_writer(directory(DISK, tmp_path))
+    assert writer.last.index == sealed + 10
     assert part.exists()
-    parts.accept(frames[parts.last.index :])
+    writer.accept(frames[writer.last.index :])
     assert archived_end(tmp_path) == len(frames)
 
 
-def interleave(files: Any, target: Backend, random: Random, count: int) -> None:
-    """Two receivers write the same log to one place, each as fast as it likes, and are killed now and then.
-    Whatever one of them has written is there from then on."""
-    frames, written = frames_of_log(count), 0
+def run_two_receivers(files: Any, target: Backend, random: Random, count: int) -> None:
+    """Let two receivers write the same `count` frames to one archive, in random turns and with restarts.
+
+    Asserts that whatever either has written stays in the archive.
+    """
+    frames = frames_of_log(count)
+    written = 0
     receivers: list[PartWriter | None] = [None, None]
     for _ in range(3000):
         number = random.randrange(2)
         try:
-            parts = receivers[number]
-            if parts is None or random.random() < 0.1:
-                parts = receivers[number] = PartWriter(target, LogDescription(HISTORY, HISTORY.base))
-                parts.resume()
-            begin = parts.last.index
-            parts.accept(frames[begin : begin + random.randrange(1, 4)])
-            written = max(written, parts.last.index)
+            writer = receivers[number]
+            if writer is None or random.random() < 0.1:
+                writer = receivers[number] = PartWriter(target, LogDescription(HISTORY, HISTORY.base))
+                writer.resume()
+            begin = writer.last.index
+            writer.accept(frames[begin : begin + random.randrange(1, 4)])
+            written = max(written, writer.last.index)
         except Unavailable:
             receivers[number] = None
             continue
-        found = check_log(Catalog(files, target.location), bodies=True)
-        assert not found.problems
-        assert [run.last_index for run in found.ranges] == [written]
-        if min(one.last.index if one else 0 for one in receivers) == len(frames):
+
+        check = check_log(Catalog(files, target.location), bodies=True)
+        assert not check.problems
+        assert [run.last_index for run in check.ranges] == [written]
+        if min(receiver.last.index if receiver else 0 for receiver in receivers) == len(frames):
             return
     raise AssertionError("they hinder each other for ever")
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_two_receivers_at_once_do_no_harm(seed: int) -> None:
-    """Bug: a leader that did not know yet that it was replaced began the other one's part again."""
-    disk = SimDisk()
-    disk.make_dirs("/archive")
-    write_history(disk, "/archive", HISTORY)
-    interleave(disk, DirectoryBackend(disk, "/archive", b"12345678"), Random(seed), 50)
+    """Bug: a leader that did not yet know that it was replaced started its successor's part afresh."""
+    disk = disk_with_history()
+    run_two_receivers(disk, directory(disk), Random(seed), count=50)
 
 
 def test_two_receivers_at_once_do_no_harm_in_a_store(
@@ -468,8 +522,9 @@ def test_two_receivers_at_once_do_no_harm_in_a_store(
     """Bug: the late upload of a replaced leader was shorter than the object that it replaced."""
     for name, value in bucket.environ.items():
         monkeypatch.setenv(name, value)
-    places = Backends(DISK)
-    target = places.backend(f"s3://{remotes.BUCKET}/{uuid.uuid4()}")
+    backends = Backends(DISK)
+    target = backends.backend(f"s3://{remotes.BUCKET}/{uuid.uuid4()}")
     history = history_format.encode(HISTORY)
     target.create(names.history_name(HISTORY.timeline), history)
-    interleave(places, target, Random(1), 22)
+
+    run_two_receivers(backends, target, Random(1), count=22)

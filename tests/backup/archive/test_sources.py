@@ -1,4 +1,8 @@
-"""Where archives are read from: what counts as a place, and what is refused, with the reason."""
+"""`source` turns --repo, --wal-dir and --snapshot-dir into the locations of the log and of the snapshots.
+
+In the resulting `Source(wal_dir, snapshot_dir)`, an empty string means that there is no such directory.
+`raises_with` is `pytest.raises` that also checks the error's `detail`.
+"""
 
 from __future__ import annotations
 
@@ -20,29 +24,34 @@ DISK = RealDisk()
 def test_a_repository_is_a_wal_and_a_snapshot_directory(tmp_path: Path) -> None:
     (tmp_path / "snapshots").mkdir()
     assert source(DISK, repo=str(tmp_path)) == Source("", f"{tmp_path}/snapshots")
+
     (tmp_path / "wal").mkdir()
     assert source(DISK, repo=f"{tmp_path}/") == Source(f"{tmp_path}/wal", f"{tmp_path}/snapshots")
     assert source(DISK, wal_dir=f"{tmp_path}/wal") == Source(f"{tmp_path}/wal", "")
 
 
 def test_an_archive_without_a_segment_is_empty_and_no_failure(tmp_path: Path) -> None:
-    """wal-list ended with a traceback if the archive had only a history file."""
-    found = survey(DISK, source(DISK, wal_dir=str(tmp_path)), bodies=True)
-    assert found.check == ([], [], 0)
-    assert found.recoverable == {}
+    """Bug: wal-list ended with a traceback if the archive had only a history file."""
+    surveyed = survey(DISK, source(DISK, wal_dir=str(tmp_path)), bodies=True)
+
+    assert surveyed.check == ([], [], 0)
+    assert surveyed.recoverable == {}
+
     problems: list[NeumannError] = []
-    assert list(search(found.catalog, Query(), problems)) == []
+    assert list(search(surveyed.catalog, Query(), problems)) == []
     assert problems == []
 
 
 def test_options_that_name_no_source(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
+
     with pytest.raises(BadInput, match="name one source"):
         source(DISK)
     with pytest.raises(BadInput, match="name one source"):
         source(DISK, repo="/a", wal_dir="/b")
     with pytest.raises(BadInput, match="exclude each other"):
         source(DISK, repo=str(tmp_path), snapshot_dir=str(tmp_path))
+
     with pytest.raises(NotFound, match="neither wal/ nor snapshots/"):
         source(DISK, repo=str(tmp_path))
     with pytest.raises(NotFound):
@@ -58,16 +67,18 @@ def test_options_that_name_no_source(tmp_path: Path) -> None:
 def test_an_invalid_location_is_refused_in_one_line(name: str) -> None:
     with pytest.raises(BadInput) as refused:
         source(DISK, wal_dir=name)
+
     assert "\n" not in str(refused.value)
     assert name in str(refused.value)
 
 
 def test_a_location_has_one_form() -> None:
-    names = {
+    normal_forms = {
         "/a//b/": "/a/b",
         "backup:/a/b/": "backup:/a/b",
         "me@backup:": "me@backup:.",
         "backup:x": "backup:x",
     }
-    names |= {f"s3://bucket{path}": "s3://bucket/a/b" for path in ("/a/b/", "//a/b", "/a///b//")}
-    assert {name: normalize(name, "--wal-dir") for name in names} == names
+    normal_forms |= {f"s3://bucket{path}": "s3://bucket/a/b" for path in ("/a/b/", "//a/b", "/a///b//")}
+
+    assert {name: normalize(name, "--wal-dir") for name in normal_forms} == normal_forms

@@ -1,4 +1,4 @@
-"""Targets and durations as people write them."""
+"""`parse_time` and `parse_target` accept recovery targets as people write them, and refuse ambiguous ones."""
 
 from __future__ import annotations
 
@@ -12,13 +12,14 @@ from neumann.backup.archive.targets import Target, TargetKind, parse_target, par
 from neumann.errors import BadInput
 from neumann.format.times import time_text
 
-HALF_PAST_TEN = 1_705_314_600_000_000_000
+HALF_PAST_TEN = 1_705_314_600_000_000_000  # 2024-01-15T10:30:00Z, in nanoseconds since 1970
 HOUR = 3600 * 10**9
 
 
 @pytest.mark.parametrize(
     ("text", "time_ns"),
     [
+        # ISO 8601 and its variants.
         ("2024-01-15T10:30:00Z", HALF_PAST_TEN),
         ("2024-01-15 10:30:00z", HALF_PAST_TEN),
         ("2024-01-15T11:30:00+01:00", HALF_PAST_TEN),
@@ -34,8 +35,10 @@ HOUR = 3600 * 10**9
         ("2024-01-15 10:30:00UTC", HALF_PAST_TEN),
         ("2024-01-15T10:30Z", HALF_PAST_TEN),
         ("20240115T103000Z", HALF_PAST_TEN),
+        # Seconds since 1970.
         ("1705314600", HALF_PAST_TEN),
         ("@1705314600.000000001", HALF_PAST_TEN + 1),
+        # With the name of the month, as from `date`, mail and HTTP headers, and JavaScript.
         ("Mon Jan 15 10:30:00 UTC 2024", HALF_PAST_TEN),
         ("Mon, 15 Jan 2024 11:30:00 +0100", HALF_PAST_TEN),
         ("Mon, 15 Jan 24 11:30 +0100 (CET)", HALF_PAST_TEN),
@@ -70,8 +73,9 @@ def test_a_printed_time_parses_to_the_same_time(time_ns: int) -> None:
 def test_without_a_zone_the_right_form_is_shown(text: str) -> None:
     with pytest.raises(BadInput, match="ambiguous time") as refused:
         parse_time(text)
+
     assert "2024-01-15T10:30:00Z" in refused.value.remedy
-    assert refused.value.exit_code == 2
+    assert refused.value.exit_code == BadInput.exit_code
     assert not re.search(r":00[+-]\d", refused.value.remedy)  # a guessed offset would name another time
 
 
@@ -97,23 +101,23 @@ def test_a_hint_names_no_other_time(clock: str) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        "",
-        "10:30",
-        "yesterday",
-        "2024-02-30T10:00:00Z",
-        "2024-01-15T25:00:00Z",
-        "1900-01-01T00:00:00Z",
-        "Mon Jan 15 10:30:00 2024",
-        "2024-01-15T10:30:00+25:00",
-        "Sat, 31 Feb 2024 10:30:00 +0000",
-        "Mon, 15 Jan 2024 25:61:00 +0000",
-        "Mon, 15 Jan 2024 13:30:00 PM UTC",
-        "Mon, 15 Jam 2024 10:30:00 UTC",
-        "Mon, 15 Jan 2024 10:30:00 UTC+2",
-        "Mon, 15 Jan 10:30:00 UTC",
-        "Mon, 15 Jan 1900 10:30:00 UTC",
-        "12345",
-        "1705314600123",
+        pytest.param("", id="empty"),
+        pytest.param("10:30", id="no date"),
+        pytest.param("yesterday", id="a word"),
+        pytest.param("2024-02-30T10:00:00Z", id="no such day"),
+        pytest.param("2024-01-15T25:00:00Z", id="no such hour"),
+        pytest.param("1900-01-01T00:00:00Z", id="too early"),
+        pytest.param("Mon Jan 15 10:30:00 2024", id="no zone"),
+        pytest.param("2024-01-15T10:30:00+25:00", id="no such offset"),
+        pytest.param("Sat, 31 Feb 2024 10:30:00 +0000", id="no such day in a mail date"),
+        pytest.param("Mon, 15 Jan 2024 25:61:00 +0000", id="no such minute"),
+        pytest.param("Mon, 15 Jan 2024 13:30:00 PM UTC", id="13 PM"),
+        pytest.param("Mon, 15 Jam 2024 10:30:00 UTC", id="no such month"),
+        pytest.param("Mon, 15 Jan 2024 10:30:00 UTC+2", id="offset after UTC"),
+        pytest.param("Mon, 15 Jan 10:30:00 UTC", id="no year"),
+        pytest.param("Mon, 15 Jan 1900 10:30:00 UTC", id="too early in a mail date"),
+        pytest.param("12345", id="too few seconds"),
+        pytest.param("1705314600123", id="milliseconds"),
     ],
 )
 def test_no_times(text: str) -> None:
@@ -125,6 +129,7 @@ def test_exactly_one_target() -> None:
     assert parse_target(until="latest") == Target(TargetKind.LATEST, "latest")
     assert parse_target(until_index=7, exclusive=True).index == 7
     assert parse_target(until_name="x").name == "x"
+
     for invalid in ({}, {"until": "latest", "until_index": 1}, {"until": "latest", "exclusive": True}):
         with pytest.raises(BadInput):
             parse_target(**invalid)  # type: ignore[arg-type]

@@ -1,4 +1,11 @@
-"""Several timelines in one archive: which one a target means, and what is refused."""
+"""An archive with several timelines: which of them a recovery target means, and which targets are refused.
+
+Each restore begins a new timeline. A `Cluster` (tests/support/histories.py) writes a log and archives it at
+each `seal()`. `restored(cluster, index)` restores it, and returns the new cluster after it has archived one
+row. `recover` restores into a new directory, and returns the rows. An `Ended` entry marks the timeline that
+writes it as fenced. In a plan, `path.cut` is the last entry to restore, and `path.origin` is the (timeline,
+index) at which that entry was written.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +30,8 @@ from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Timeline
 from neumann.format.special import Ended
 from tests.backup.archive.restored import number_of, restored
-from tests.backup.restore.restoring import by_time, own, recover, request, run_restore
+from tests.backup.restore.restoring import by_time, recover, request, run_restore
+from tests.backup.restore.restoring import own as timeline_name
 from tests.support.histories import SECOND, T0, Cluster, Peers, make_env, segment_files
 from tests.support.restores import plan_restore
 
@@ -33,132 +41,190 @@ HOUR = 3600 * SECOND
 
 @pytest.fixture
 def production(tmp_path: Path) -> Cluster:
-    """Six archived rows."""
-    made = Cluster.fresh(DISK, str(tmp_path), 1)
+    """A cluster that has archived six puts (indexes 1 to 6), and then the restore point "here"."""
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     for number in range(6):
-        made.put(f"k{number}", number)
-    made.seal("here")
-    return made
+        cluster.put(f"k{number}", number)
+    cluster.seal("here")
+    return cluster
 
 
 def plan(cluster: Cluster, target: Target, timeline: str = "") -> RestorePlan:
     return plan_restore(make_env(DISK), request(target, cluster, f"{cluster.archive}-to", timeline=timeline))
 
 
+def planned_timeline(cluster: Cluster, target: Target, timeline: str = "") -> Timeline:
+    """Return the timeline on which the last entry to be restored was written."""
+    origin_timeline, _ = plan(cluster, target, timeline).path.origin
+    return origin_timeline
+
+
+def planned_index(cluster: Cluster, target: Target, timeline: str = "") -> int:
+    """Return the index at which the last entry to be restored was written."""
+    _, origin_index = plan(cluster, target, timeline).path.origin
+    return origin_index
+
+
 def test_latest_after_two_restores_is_the_cluster_that_runs(production: Cluster, tmp_path: Path) -> None:
-    """Bug: the first moment was wrong, and somebody restored further back. `latest` was refused from then on,
-    and the daily check with it."""
+    """Bug: after a restore to a wrong target and a second one further back, `latest` was always refused.
+
+    The daily check failed with it.
+    """
     first = restored(production, 4)
     second = restored(replace(production, root=f"{tmp_path}/again"), 2)
-    assert [number_of(one) for one in (production, first, second)] == [1, 2, 3]
+    assert [number_of(cluster) for cluster in (production, first, second)] == [1, 2, 3]
+
     assert recover(LATEST, production, f"{tmp_path}/r") == second.rows
-    found = survey(DISK, Source(production.archive, ""), bodies=True)
-    assert found.unreachable == []
-    assert found.latest == second.manifest.history
-    assert [str(one.timeline) for one in found.lineages] == [own(production), own(first), own(second)]
-    assert set(found.recoverable) == {own(production), own(first), own(second)}
+
+    surveyed = survey(DISK, Source(production.archive, ""), bodies=True)
+    assert surveyed.unreachable == []
+    assert surveyed.latest == second.manifest.history
+    assert [str(lineage.timeline) for lineage in surveyed.lineages] == [
+        timeline_name(production),
+        timeline_name(first),
+        timeline_name(second),
+    ]
+    assert set(surveyed.recoverable) == {
+        timeline_name(production),
+        timeline_name(first),
+        timeline_name(second),
+    }
+
     for cluster in (production, first, second):
         assert (
-            recover(LATEST, production, f"{tmp_path}/{own(cluster)}", timeline=own(cluster)) == cluster.rows
+            recover(
+                LATEST, production, f"{tmp_path}/{timeline_name(cluster)}", timeline=timeline_name(cluster)
+            )
+            == cluster.rows
         )
 
 
 def test_a_time_that_an_earlier_restore_has_undone(production: Cluster, tmp_path: Path) -> None:
-    """Restored to 10:30 at 11:40, and 11:00 would have been right. The cluster had those rows at 11:00."""
-    asked = production.frames[4]
+    """At 11:40 an operator restored to 10:30, but 11:00 would have been right. That time must still work."""
+    undone = production.frames[4]
     child = restored(production, 2)
-    found = plan(production, by_time(asked.time_ns))
-    assert found.path.origin == (production.manifest.history.timeline, asked.last)
-    (note,) = found.notes
+
+    planned = plan(production, by_time(undone.time_ns))
+    assert planned.path.origin == (production.manifest.history.timeline, undone.last)
+    (note,) = planned.notes
     assert "this is the state that the restore of 2023-11-14T23:13:20.000Z left" in note
-    assert recover(by_time(asked.time_ns), production, f"{tmp_path}/r") == production.rows_at(asked.last)
+    assert recover(by_time(undone.time_ns), production, f"{tmp_path}/r") == production.rows_at(undone.last)
+
+    # A time before the fork needs no note. With --timeline, the child's state at the undone time is the fork.
     before = plan(production, by_time(production.frames[1].time_ns))
-    assert before.path.origin[1] == 2 and not before.notes, "no restore has undone it"
-    assert plan(production, by_time(asked.time_ns), own(child)).path.origin[1] == 2
+    assert before.path.origin[1] == 2
+    assert not before.notes, "no restore has undone it"
+    assert planned_index(production, by_time(undone.time_ns), timeline_name(child)) == 2
+
+    # A time after the restore means the child.
     after = plan(production, by_time(child.archived_end.time_ns))
     assert after.path.cut.index == child.log.last.index
-    assert any(f"--timeline {own(production)}" in note for note in after.notes), "it leaves later rows out"
+    assert any(f"--timeline {timeline_name(production)}" in note for note in after.notes), (
+        "it leaves later rows out"
+    )
 
 
 def test_an_index_or_a_name_that_a_restore_has_left_is_taken_only_from_a_named_timeline(
     production: Cluster,
 ) -> None:
     restored(production, 2)
+
     for target in (parse_target(until_index=4), parse_target(until_name="here")):
         with pytest.raises((BadInput, BeyondArchive)) as refused:
             plan(production, target)
-        assert f"--timeline {own(production)}" in refused.value.remedy
+        assert f"--timeline {timeline_name(production)}" in refused.value.remedy
         assert (
-            plan(production, target, own(production)).path.origin[0] == production.manifest.history.timeline
+            planned_timeline(production, target, timeline_name(production))
+            == production.manifest.history.timeline
         )
 
 
 def test_a_trial_that_archived_into_the_repository_of_the_cluster(
     production: Cluster, tmp_path: Path
 ) -> None:
-    """Bug: somebody restored a copy beside the cluster and started it for a look. `latest` followed the copy,
-    and left out all that the cluster wrote since, with exit code 0 (pgbackrest#1616)."""
+    """Bug: an operator restored a copy beside the cluster, and started it to inspect it.
+
+    `latest` followed the copy, and left out all that the cluster wrote since, with exit code 0
+    (pgbackrest#1616).
+    """
+    # As long as production writes no row, `latest` means the trial.
     trial = restored(production, 2, f"{tmp_path}/trial")
-    assert plan(production, LATEST).path.origin[0] == trial.manifest.history.timeline
+    assert planned_timeline(production, LATEST) == trial.manifest.history.timeline
     production.wall_ns += 24 * HOUR
     production.seal()
-    assert plan(production, LATEST).path.origin[0] == trial.manifest.history.timeline, "a marker is no data"
+    assert planned_timeline(production, LATEST) == trial.manifest.history.timeline, "a marker is no data"
+
+    # Once both have new rows, later targets are ambiguous, and the error describes both timelines.
     production.put("since", 1)
     last = production.put("since", 2)
     production.seal("nightly")
     for target in (LATEST, by_time(last.time_ns), parse_target(until_name="nightly")):
         with pytest.raises(WrongHistory, match="may mean either of 2 timelines") as refused:
             plan(production, target)
-        for cluster, made, rows in ((production, "22:13:20", "2 rows"), (trial, "23:13:20", "1 row")):
-            summary = f"{own(cluster)}, created 2023-11-14T{made}.000000000Z, {rows} since"
+        for cluster, created, rows in ((production, "22:13:20", "2 rows"), (trial, "23:13:20", "1 row")):
+            summary = f"{timeline_name(cluster)}, created 2023-11-14T{created}.000000000Z, {rows} since"
             assert summary in refused.value.message
-        choices = {f"--timeline {own(cluster)}" for cluster in (production, trial)}
+        choices = {f"--timeline {timeline_name(cluster)}" for cluster in (production, trial)}
         assert set(re.findall(r"--timeline [\w-]+", refused.value.remedy)) == choices
-    found = survey(DISK, Source(production.archive, ""))
-    assert found.latest is None
-    assert [error.exit_code for error in found.unreachable] == [6]
-    assert recover(LATEST, production, f"{tmp_path}/r", timeline=own(production)) == production.rows
-    assert plan(production, by_time(production.frames[5].time_ns)).path.origin[1] == 6, "before the trial"
+    surveyed = survey(DISK, Source(production.archive, ""))
+    assert surveyed.latest is None
+    assert [error.exit_code for error in surveyed.unreachable] == [WrongHistory.exit_code]
+
+    # A named timeline, or a time before the trial, is still clear.
+    assert recover(LATEST, production, f"{tmp_path}/r", timeline=timeline_name(production)) == production.rows
+    assert planned_index(production, by_time(production.frames[5].time_ns)) == 6, "before the trial"
+
+    # Production's timeline is fenced, which ends the ambiguity.
     production.write_special(Ended(trial.manifest.history.timeline, "a test"))
     production.seal()
-    assert plan(production, LATEST).path.origin[0] == trial.manifest.history.timeline, "it gave way"
+    assert planned_timeline(production, LATEST) == trial.manifest.history.timeline, "production was fenced"
 
 
 def test_a_running_cluster_always_means_its_own_timeline(production: Cluster, tmp_path: Path) -> None:
-    """A copy archived into its place. What the cluster means needs no --timeline, and the plan says what to
-    type when the cluster is stopped."""
+    """A copy has archived into the cluster's repository. The running cluster needs no --timeline.
+
+    The plan says which option to add once the cluster is stopped.
+    """
     restored(production, 2, f"{tmp_path}/trial")
     production.wall_ns += 24 * HOUR
     last = production.put("since", 1)
     production.seal()
+
     for target in (LATEST, by_time(last.time_ns)):
-        wanted = request(target, production, f"{tmp_path}/r", running=Running(own(production)))
-        found = plan_restore(make_env(DISK), wanted)
-        assert found.path.cut.history == production.manifest.history
-        assert found.path.cut.index >= last.last
-        (note,) = found.notes
-        assert f"add --timeline {own(production)}" in note
-    found = survey(DISK, Source(production.archive, ""), running=Running(own(production)))
-    assert found.latest == production.manifest.history
-    assert found.unreachable == []
+        wanted = request(target, production, f"{tmp_path}/r", running=Running(timeline_name(production)))
+        planned = plan_restore(make_env(DISK), wanted)
+        assert planned.path.cut.history == production.manifest.history
+        assert planned.path.cut.index >= last.last
+        (note,) = planned.notes
+        assert f"add --timeline {timeline_name(production)}" in note
+
+    surveyed = survey(DISK, Source(production.archive, ""), running=Running(timeline_name(production)))
+    assert surveyed.latest == production.manifest.history
+    assert surveyed.unreachable == []
 
 
 def test_the_highest_timeline_that_ended_is_not_the_latest(production: Cluster, tmp_path: Path) -> None:
-    """A copy gave way to the cluster that had run on. A time while both were there is not clear."""
+    """A copy was fenced by the cluster that had kept running. A time at which both ran is ambiguous."""
     trial = restored(production, 2, f"{tmp_path}/trial")
-    both = production.wall_ns = trial.now_ns + HOUR
+    both_running_ns = production.wall_ns = trial.now_ns + HOUR
     production.put("since", 1)
     production.seal()
-    trial.wall_ns = both + HOUR
+
+    # The trial ends.
+    trial.wall_ns = both_running_ns + HOUR
     trial.write_special(Ended(production.manifest.history.timeline, "a test"))
     trial.seal()
-    assert plan(production, LATEST).path.origin[0] == production.manifest.history.timeline
+    assert planned_timeline(production, LATEST) == production.manifest.history.timeline
     with pytest.raises(WrongHistory):
         plan(production, by_time(production.archived_end.time_ns))
+
+    # A time after the trial's end is clear again.
     production.wall_ns = trial.now_ns + HOUR
     last = production.put("later", 1)
     production.seal()
     assert plan(production, by_time(last.time_ns)).path.cut.index == last.last
+
+    # Production's timeline ends too.
     production.write_special(Ended(Timeline(9, 9), "a test"))
     production.seal()
     with pytest.raises(WrongHistory, match="every timeline of the archive has ended"):
@@ -174,6 +240,7 @@ def test_the_creation_of_a_later_timeline_proves_nothing_about_the_end_of_an_ear
     lost = production.put("not archived", 1)
     production.log.close()
     child = restored(production, end.last)
+
     with pytest.raises(BeyondArchive, match="after the archive's end"):
         plan(production, by_time(lost.time_ns))
     assert plan(production, by_time(end.time_ns)).path.cut.index == end.last
@@ -188,6 +255,7 @@ def test_a_second_restore_on_a_host_whose_clock_is_an_hour_behind(
     first.put("later", 1)
     first.seal()
     second = restored(replace(production, root=f"{tmp_path}/again"), 2, clock_ns=first.now_ns - HOUR)
+
     assert second.manifest.history.records[-1].time_ns == first.now_ns, "never older than what it saw"
     assert recover(LATEST, production, f"{tmp_path}/r") == second.rows
     with pytest.raises(WrongHistory, match="may mean either of 2 timelines"):
@@ -195,14 +263,15 @@ def test_a_second_restore_on_a_host_whose_clock_is_an_hour_behind(
 
 
 def test_the_start_of_the_timeline_is_missing(production: Cluster, tmp_path: Path) -> None:
-    """No older timeline stands in for it."""
+    """If the first segment of the newest timeline is lost, no older timeline is restored in its place."""
     child = restored(production, 4)
-    moment = child.archived_end.time_ns
+    time_ns = child.archived_end.time_ns
     child.put("more", 1)
     child.seal()
     next(path for path in segment_files(production.archive) if path.name.startswith("00000002")).unlink()
-    for target in (LATEST, by_time(moment)):
-        with pytest.raises(ArchiveGap, match=f"timeline {own(child)}"):
+
+    for target in (LATEST, by_time(time_ns)):
+        with pytest.raises(ArchiveGap, match=f"timeline {timeline_name(child)}"):
             plan(production, target)
 
 
@@ -210,31 +279,40 @@ def test_a_restore_gives_its_timeline_a_number_above_all_that_it_can_see(
     production: Cluster, tmp_path: Path
 ) -> None:
     """Bug: two restores of one timeline got the same number, and the same indexes for other rows."""
-    answers = {}
+    # Two peers report that they are on the timelines 7 and 5.
+    replies = {}
     for number, host in ((7, "h2:7878"), (5, "h3:7878")):
         old = production.manifest.history
         peer = old.child(old.records[0]._replace(timeline=Timeline(number, 1), parent=old.timeline))
-        answers[host] = {
+        replies[host] = {
             "cluster_id": old.cluster_id,
             "serves": False,
             "history": history_format.encode(peer),
         }
     peers = {"n2": "h2:7878", "n3": "h3:7878", "n4": "h4:7878"}
     wanted = request(parse_target(until_index=4), production, peers=peers)
-    assert run_restore(wanted, Peers(answers)).restored.timeline.counter == 8  # type: ignore[arg-type]
+    assert run_restore(wanted, Peers(replies)).restored.timeline.counter == 8  # type: ignore[arg-type]
+
+    # A state that was set aside counts too.
     old_id = swap.set_aside(DISK, production.paths, "test", production.now_ns)
     assert old_id
     again = run_restore(request(parse_target(until_index=2), production)).restored
     assert again.timeline.counter == 9, "the one in aside/ was 8"
-    to = request(parse_target(until_index=2), production, f"{tmp_path}/r").replace(data_dir=production.root)
-    third = run_restore(to).restored
+
+    # So does the data directory, when the restore goes to another one.
+    elsewhere = request(parse_target(until_index=2), production, f"{tmp_path}/r").replace(
+        data_dir=production.root
+    )
+    third = run_restore(elsewhere).restored
     assert third.timeline.counter == 10
     assert third.base_index > again.base_index
 
 
 def test_the_restores_of_the_first_release_are_in_the_order_of_their_times(production: Cluster) -> None:
-    """It counted from the parent on: here a restore, a restore of that one, and then one from the first
-    timeline again."""
+    """The first release numbered a timeline one above its parent, so a later restore may have a lower number.
+
+    Here the first timeline is restored, then that restore, and then the first timeline again.
+    """
     first = production.manifest.history
     catalog = Catalog(DISK, production.archive)
     made_ns = production.now_ns
@@ -245,9 +323,10 @@ def test_the_restores_of_the_first_release_are_in_the_order_of_their_times(produ
         catalog.add_history(parent.child(record))
         return parent.child(record)
 
-    second = child(first, 1, 9)
-    third = child(second, 2, 5)
-    newest = child(first, 3, 1)
+    second = child(first, after_ns=1, random=9)
+    third = child(second, after_ns=2, random=5)
+    newest = child(first, after_ns=3, random=1)
+
     assert lineage_of(catalog, LATEST).history == newest
     for after_ns, history in enumerate((first, second, third, newest)):
         assert lineage_of(catalog, by_time(made_ns + after_ns)).history == history
