@@ -1,5 +1,9 @@
-"""init-cluster and an offline rejoin also search the repository for members. Bug: they read only the data
-directory, which may be older than a replacement of machines."""
+"""`init-cluster` and an offline `rejoin` also search the repository for the cluster's members.
+
+Bug: they read only the data directory, which may be older than a replacement of machines. Here the data
+directory knows n1, n2 and n3, and the repository knows n1, n4 and n5. The commands print a `peers = [...]`
+line with the members that they have found.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +17,7 @@ from neumann.backends.keys import create_key_file
 from neumann.backup.files.access import opened
 from neumann.backup.restore import archived_members
 from neumann.env.disk import RealDisk
+from neumann.errors import InUse
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.peer_list import peers_line
 from tests.support.bits import flip
@@ -20,6 +25,7 @@ from tests.support.cli import files, run_admin
 from tests.support.histories import Cluster
 
 pytestmark = pytest.mark.integration
+
 ADOPT = ("init-cluster", "--bootstrap")
 NEW_TIMELINE = (*ADOPT, "--new-timeline")
 REJOIN = ("rejoin", "--yes")
@@ -30,6 +36,7 @@ def addresses(*numbers):
 
 
 def set_members(cluster, *numbers, removed=()):
+    """Write a configuration with the voters n<number> to the cluster's log."""
     members = (Member(node_id, b"s" * 16, address, VOTER) for node_id, address in addresses(*numbers).items())
     cluster.manifest = cluster.manifest._replace(configuration=Configuration(tuple(members), removed))
     cluster.write_special(cluster.manifest.configuration)
@@ -41,8 +48,10 @@ def replace_machines(root: Path, seed: int = 0) -> Path:
     cluster = Cluster.fresh(RealDisk(), str(root), seed, archive=str(repo / "wal"))
     set_members(cluster, 1, 2, 3)
     cluster.put("k", 1)
+
     cluster.snapshot()
     shutil.copytree(cluster.root, root / "data")
+
     set_members(cluster, 1, 4, 5, removed=("n2", "n3"))
     cluster.snapshot(str(repo / "snapshots"))
     cluster.log.close()
@@ -56,7 +65,7 @@ def repo(tmp_path):
 
 @pytest.fixture
 def run(tmp_path, monkeypatch):
-    """Runs a command on n1. Its `peers` lacks n3, so the printed line shows which membership was found."""
+    """A function that runs a command on n1. Its `peers` lacks n3, and so matches neither membership."""
 
     def run(command, repo, key_file=""):
         config = tmp_path / "neumann.toml"
@@ -77,8 +86,10 @@ def test_init_cluster_refuses_peers_that_the_repository_has_outdated(run, repo, 
     if command == ADOPT:
         shutil.rmtree(tmp_path / "data/raft")
     before = files(tmp_path / "data/store"), files(repo)
+
     refused = run(command, repo)
-    assert refused.code == 7
+
+    assert refused.code == InUse.exit_code
     assert peers_line(addresses(1, 4, 5)) in refused.err
     assert (files(tmp_path / "data/store"), files(repo)) == before
 
@@ -90,16 +101,19 @@ def test_rejoin_finds_the_members_in_an_encrypted_repository(run, repo, tmp_path
     with opened(str(encrypted), key_file) as (_, repository):
         for path in (repo / "wal").iterdir():
             repository.backend.write(f"wal/{path.name}", path.read_bytes())
-    ended = run(REJOIN, encrypted, key_file)
-    assert ended.code == 0
-    assert peers_line(addresses(1, 4, 5)) in ended.out
+
+    result = run(REJOIN, encrypted, key_file)
+
+    assert result.code == 0
+    assert peers_line(addresses(1, 4, 5)) in result.out
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_the_members_of_another_cluster_are_ignored(run, repo, tmp_path, seed):
-    ended = run(NEW_TIMELINE, replace_machines(tmp_path / "other", seed))
-    assert ended.code == 0
-    assert peers_line(addresses(1, 2, 3)) in ended.out
+    result = run(NEW_TIMELINE, replace_machines(tmp_path / "other", seed))
+
+    assert result.code == 0
+    assert peers_line(addresses(1, 2, 3)) in result.out
 
 
 @pytest.mark.parametrize("fault", ["missing", "corrupt", "no key"])
@@ -109,22 +123,26 @@ def test_an_unreadable_repository_gets_a_note(run, repo, tmp_path, fault):
     elif fault == "corrupt":
         for path in filter(Path.is_file, repo.rglob("*")):
             flip(path, 10)
-    ended = run(NEW_TIMELINE, repo, tmp_path / "lost.key" if fault == "no key" else "")
-    assert ended.code == 0
-    assert str(repo) in ended.out
-    assert peers_line(addresses(1, 2, 3)) in ended.out
+
+    result = run(NEW_TIMELINE, repo, tmp_path / "lost.key" if fault == "no key" else "")
+
+    assert result.code == 0
+    assert str(repo) in result.out
+    assert peers_line(addresses(1, 2, 3)) in result.out
 
 
 @pytest.mark.parametrize("command", [NEW_TIMELINE, REJOIN], ids=["new timeline", "rejoin"])
 def test_a_repository_that_never_responds_gets_a_note(run, repo, monkeypatch, command):
     monkeypatch.setattr(archived_members, "SEARCH_TIMEOUT_S", 1.5)
+
     with socket.create_server(("127.0.0.1", 0)) as silent:
         for name in ("AWS_ENDPOINT_URL", "AWS_ENDPOINT_URL_S3"):
             monkeypatch.setenv(name, f"http://127.0.0.1:{silent.getsockname()[1]}")
         monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test")
         monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test")
         monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-        ended = run(command, "s3://bucket/silent")
-    assert ended.code == 0
-    assert "within 1.5 s" in ended.out
-    assert peers_line(addresses(1, 2, 3)) in ended.out
+        result = run(command, "s3://bucket/silent")
+
+    assert result.code == 0
+    assert "within 1.5 s" in result.out
+    assert peers_line(addresses(1, 2, 3)) in result.out

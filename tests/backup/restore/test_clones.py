@@ -1,4 +1,8 @@
-"""A clone made with --as-new-cluster, and the archive of its original."""
+"""A clone, created with --as-new-cluster, has archived into the archive of its original.
+
+A `Cluster` (tests/support/histories.py) writes a log without a running node, and archives it at each
+`seal()`.
+"""
 
 from __future__ import annotations
 
@@ -18,35 +22,43 @@ LATEST = parse_target(until="latest")
 
 
 def clone(cluster: Cluster, root: str) -> Cluster:
-    """A restored new cluster that was started and writes."""
+    """Restore the cluster as a new one in `root`. The result uses the same archive."""
     run_restore(request(LATEST, cluster, root, as_new_cluster=True))
     return Cluster.restored(cluster, root, cluster.rows)
 
 
 def test_an_archive_with_files_of_a_clone_needs_a_timeline(tmp_path: Path) -> None:
-    """Bug: a clone archived with cp into the archive of production. After that nothing could be restored from
-    it, not even with --timeline, and the refusal named no remedy."""
+    """Bug: after a clone had archived with cp into production's archive, nothing could be restored from it.
+
+    Not even --timeline helped, and the refusal named no remedy.
+    """
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     cluster.put("a", 1)
     cluster.snapshot(f"{cluster.archive}-snapshots")
     cluster.put("b", 2)
     cluster.seal()
+
+    # The clone archives two segments, of which the first becomes empty.
     copy = clone(cluster, f"{tmp_path}/clone")
     copy.put("c", 3)
     copy.seal()
     copy.put("d", 4)
     copy.seal()
-    ours, theirs = own(cluster), own(copy)
+    original_timeline, clone_timeline = own(cluster), own(copy)
     Path(cluster.archive, min(copy.archived)).write_bytes(b"")
+
+    # Without --timeline the restore is refused, and the remedy offers both.
     with pytest.raises(WrongHistory) as refused:
         plan_restore(make_env(DISK), request(LATEST, cluster, f"{tmp_path}/x"))
     assert len(refused.value.detail["clusters"]) == 2
-    assert f"--timeline {ours}" in refused.value.remedy
-    assert f"--timeline {theirs}" in refused.value.remedy
-    wanted = request(LATEST, cluster, f"{tmp_path}/y", timeline=ours)
-    notes = plan_restore(make_env(DISK), wanted).notes
+    assert f"--timeline {original_timeline}" in refused.value.remedy
+    assert f"--timeline {clone_timeline}" in refused.value.remedy
+
+    # With the original's timeline it succeeds, and reports that the clone's files are not used.
+    options = request(LATEST, cluster, f"{tmp_path}/y", timeline=original_timeline)
+    notes = plan_restore(make_env(DISK), options).notes
     assert any("not used" in note and copy.manifest.history.cluster_id.hex() in note for note in notes)
-    assert recover(LATEST, cluster, f"{tmp_path}/y", timeline=ours) == cluster.rows
+    assert recover(LATEST, cluster, f"{tmp_path}/y", timeline=original_timeline) == cluster.rows
     restored = load_newest(DISK, Paths(f"{tmp_path}/y").store)
     assert restored is not None
     assert restored.history.cluster_id == cluster.manifest.history.cluster_id

@@ -1,4 +1,4 @@
-"""Corrupt snapshots: another one leads to the target, or the error names the corruption."""
+"""A restore avoids a corrupt snapshot if the log alone leads to the target, or else names the corruption."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ DISK = RealDisk()
 
 
 def _backed_up(tmp_path: Path) -> tuple[Cluster, Path]:
-    """An archive with a snapshot between its two entries, and the only table of that snapshot."""
+    """Return a cluster with a backup between its two puts, and that backup's only table file."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 11)
     backup = f"{cluster.archive}-snapshots"
     cluster.put("a", 1)
@@ -32,26 +32,37 @@ def _backed_up(tmp_path: Path) -> tuple[Cluster, Path]:
 def test_a_corrupt_snapshot_is_skipped_and_reported(tmp_path: Path) -> None:
     cluster, table = _backed_up(tmp_path)
     flip(table, 12)
+
     plan = plan_restore(make_env(DISK), request(parse_target(until="latest"), cluster, f"{tmp_path}/r"))
+
     assert any("corrupt and not used" in note for note in plan.notes)
     assert plan.path.snapshot.kind == "the empty initial state"
 
 
 def test_a_corrupt_snapshot_that_is_needed_is_named(tmp_path: Path) -> None:
-    """Bug: if nothing else led to the target, a flipped byte of a table was reported as a gap in the log,
-    with that exit code, and without the name of the corrupt file."""
+    """Bug: a flipped byte in a needed table file was reported as a gap in the log.
+
+    The error had the exit code of a gap, and lacked the name of the corrupt file.
+    """
+    # Without the first segment, only the snapshot leads to the target.
     cluster, table = _backed_up(tmp_path)
     segment_files(cluster.archive)[0].unlink()
     good = table.read_bytes()
-    wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/r")
+    options = request(parse_target(until="latest"), cluster, f"{tmp_path}/r")
+
+    # Its table file is corrupt.
     flip(table, 12)
     with pytest.raises(Corrupt, match=f"{table.parent} is corrupt: .*{table.name}") as refused:
-        plan_restore(make_env(DISK), wanted)
+        plan_restore(make_env(DISK), options)
     assert "copy it again" in refused.value.remedy
     assert "missing from the archive" in refused.value.remedy
+
+    # The file is missing.
     table.unlink()
     with pytest.raises(ArchiveGap) as incomplete:
-        plan_restore(make_env(DISK), wanted)
+        plan_restore(make_env(DISK), options)
     assert f"{table.parent} is not used" in incomplete.value.remedy
+
+    # The file is intact again.
     table.write_bytes(good)
-    assert plan_restore(make_env(DISK), wanted).path.cut.index == cluster.archived_end.last
+    assert plan_restore(make_env(DISK), options).path.cut.index == cluster.archived_end.last

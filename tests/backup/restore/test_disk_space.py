@@ -1,5 +1,7 @@
-"""How much disk space a restore needs: only for what it copies. Without that space it is refused before it
-begins."""
+"""A restore needs disk space only for the table files that it copies, and is refused early without it.
+
+Table files that the data directory already has can be hard-linked instead.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +22,7 @@ DISK = RealDisk()
 LATEST = parse_target(until="latest")
 
 
-class Room(RealDisk):
+class DiskWithFreeSpace(RealDisk):
     """A disk with this much free space."""
 
     def __init__(self, free_bytes: int) -> None:
@@ -33,40 +35,47 @@ class Room(RealDisk):
 @pytest.fixture
 def cluster(tmp_path: Path) -> Cluster:
     """200 rows that compress well, in a snapshot of the node and of the repository, and one row after it."""
-    made = Cluster.fresh(DISK, str(tmp_path), 1)
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     for number in range(200):
-        made.put(f"k{number}", "x" * 2000)
-    made.snapshot(f"{made.archive}-snapshots")
-    made.put("z", 1)
-    made.seal()
-    return made
+        cluster.put(f"k{number}", "x" * 2000)
+    cluster.snapshot(f"{cluster.archive}-snapshots")
+    cluster.put("z", 1)
+    cluster.seal()
+    return cluster
 
 
 def table_bytes(cluster: Cluster) -> int:
+    """Return the size of the snapshot's table files, which must be far below their uncompressed size."""
     tables = [Path(cluster.paths.store, names.table_name(ref.digest)) for ref in cluster.manifest.tables]
     size = sum(path.stat().st_size for path in tables)
     assert 0 < 2 * size < sum(ref.raw_bytes for ref in cluster.manifest.tables)
     return size
 
 
-def needed_bytes(cluster: Cluster, wanted: RestoreOptions) -> int:
-    """What the plan says is needed. That is enough, and with one byte less even a dry run is refused."""
-    plan = plan_restore(make_env(DISK), wanted)
+def bytes_needed_for_tables(cluster: Cluster, options: RestoreOptions) -> int:
+    """Return the space that the plan needs, less that for the log.
+
+    Also asserts that the planned space is enough, and that with one byte less even a dry run is refused.
+    """
+    plan = plan_restore(make_env(DISK), options)
     needed = plan.needed_bytes
-    assert plan_restore(make_env(Room(needed)), wanted).needed_bytes == needed
+
+    assert plan_restore(make_env(DiskWithFreeSpace(needed)), options).needed_bytes == needed
     with pytest.raises(DiskFull, match=f"{needed - 1} bytes free and {needed} are needed") as refused:
-        plan_restore(make_env(Room(needed - 1)), wanted)
+        plan_restore(make_env(DiskWithFreeSpace(needed - 1)), options)
     assert "aside-delete" in refused.value.remedy
+
     return needed - SEGMENT_BYTES - plan.path.log_bytes
 
 
 async def test_linked_tables_need_no_disk_space(cluster: Cluster) -> None:
     """Bug: the uncompressed size of all tables had to be free, even of linked ones. A half-full disk could
     not be restored in place, although the dry run had succeeded."""
-    wanted = request(LATEST, cluster).replace(snapshot_dir="")
-    assert needed_bytes(cluster, wanted) == 0
-    env = make_env(Room(table_bytes(cluster) + 2 * SEGMENT_BYTES))
-    plan = plan_restore(env, wanted)
+    options = request(LATEST, cluster).replace(snapshot_dir="")
+    assert bytes_needed_for_tables(cluster, options) == 0
+
+    env = make_env(DiskWithFreeSpace(table_bytes(cluster) + 2 * SEGMENT_BYTES))
+    plan = plan_restore(env, options)
     assert plan.path.snapshot.directory.startswith(f"{cluster.root}/")
     await restore(env, plan)
     assert rows_in(DISK, cluster.root) == cluster.rows
@@ -74,14 +83,19 @@ async def test_linked_tables_need_no_disk_space(cluster: Cluster) -> None:
 
 def test_copied_tables_need_their_disk_space(cluster: Cluster, tmp_path: Path) -> None:
     size = table_bytes(cluster)
-    assert needed_bytes(cluster, request(LATEST, cluster, f"{tmp_path}/r")) == size
-    shutil.rmtree(cluster.paths.snapshots)  # so that the snapshot of the repository is chosen
+    # A new directory needs a copy.
+    assert bytes_needed_for_tables(cluster, request(LATEST, cluster, f"{tmp_path}/r")) == size
+
+    # So does a restore in place, if the node has no snapshot and that of the repository is chosen.
+    shutil.rmtree(cluster.paths.snapshots)
     for manifest in Path(cluster.paths.store).glob("*.manifest"):
         manifest.unlink()
-    wanted = request(LATEST, cluster)
-    assert needed_bytes(cluster, wanted) == size
-    delta = wanted.replace(delta=True)
-    assert needed_bytes(cluster, delta) == 0
+    options = request(LATEST, cluster)
+    assert bytes_needed_for_tables(cluster, options) == size
+
+    # A delta restore reuses the node's table file if it is intact.
+    delta = options.replace(delta=True)
+    assert bytes_needed_for_tables(cluster, delta) == 0
     (table,) = Path(cluster.paths.store).glob("*.table")
     table.write_bytes(table.read_bytes()[:-1] + b"x")
-    assert needed_bytes(cluster, delta) == size, "a corrupt one is copied"
+    assert bytes_needed_for_tables(cluster, delta) == size, "a corrupt one is copied"

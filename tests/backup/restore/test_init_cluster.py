@@ -1,4 +1,10 @@
-"""init-cluster and adoption: the data in a directory continue as a new timeline, or nothing changes."""
+"""`init-cluster` creates an empty cluster, adopts the data in its directory, or refuses and changes nothing.
+
+To adopt is to continue from a snapshot on a new timeline, with this node as the only voter. A directory is a
+cluster member's once it has a vote file, and is then adopted only with `new_timeline`, which also replays its
+log. `Cluster` (tests/support/histories.py) writes a member's files without a running node, and `Peers` fakes
+what other nodes reply.
+"""
 
 from __future__ import annotations
 
@@ -27,6 +33,7 @@ from neumann.env.disk import RealDisk
 from neumann.env.interfaces import Env
 from neumann.errors import Corrupt, InUse, NeumannError, NotFound, RefusedByState, WrongHistory
 from neumann.format import node_files
+from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.format.node_files import SyncMark
 from neumann.node.discovery.decision import Action, decide
@@ -40,44 +47,68 @@ from tests.support.cli import run_admin
 from tests.support.histories import SEGMENT_BYTES, T0, Cluster, Peers, copy_tree, make_env, rows_in
 
 DISK = RealDisk()
+STORAGE_ID = b"s" * 16
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Cluster:
-    """A member with two snapshots, and one put after the newest."""
-    made = Cluster.fresh(DISK, str(tmp_path), 1)
-    made.put("a", 1)
-    made.snapshot()
-    made.put("b", 2)
-    made.snapshot()
-    made.put("tail", 3)
-    return made
+    """A member with a snapshot after the row "a", another after "b", and the row "tail" only in its log."""
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    cluster.put("a", 1)
+    cluster.snapshot()
+    cluster.put("b", 2)
+    cluster.snapshot()
+    cluster.put("tail", 3)
+    return cluster
 
 
-def backup(cluster: Cluster, root: Path, *parts: str) -> str:
-    """A new data directory with only these parts of the member's."""
+def copy_parts(cluster: Cluster, root: Path, *parts: str) -> str:
+    """Copy only these subdirectories of the member's data directory to `root`, and return its path."""
     for part in parts:
         copy_tree(DISK, f"{cluster.root}/{part}", f"{root}/{part}")
     return str(root)
 
 
-def begin(root: str, env: Env | None = None, **more: object) -> InitReport:
+def run_init(root: str, env: Env | None = None, **more: object) -> InitReport:
+    """Run init-cluster on this directory, as node n9."""
     wanted = InitRequest(root, "n9", "h9:7878", segment_bytes=SEGMENT_BYTES, **more)  # type: ignore[arg-type]
     return asyncio.run(init_cluster(env or make_env(DISK), wanted))
+
+
+def set_sync_mark(cluster: Cluster, index: int) -> None:
+    """Record that the member's log was synced to disk up to `index`."""
+    point = cluster.log.last
+    mark = SyncMark(1, 64, index, point.term, point.chain, manifest_index=0, manifest_term=0)
+    path = cluster.paths.sync_mark
+    TwoSlotFile(DISK, path, node_files.encode_mark_slot, node_files.decode_mark).create(mark)
+
+
+def new_cluster_manifest(cluster_id: bytes = b"c" * 16) -> Manifest:
+    """Return the manifest of an empty cluster whose only voter is n1."""
+    return empty_base("n1", "h1", STORAGE_ID, T0, cluster_id, random64=1, block_bytes=1024)
+
+
+def write_n1(disk: SimDisk, paths: Paths, manifest: Manifest) -> None:
+    """Write the data directory of n1, as the first start of a new cluster does."""
+    write_member(disk, paths, manifest, "n1", STORAGE_ID, SEGMENT_BYTES, 0)
 
 
 @pytest.mark.parametrize("parts", [("store",), ("raft/snapshots",), ("store", "raft/snapshots")])
 def test_a_restored_backup_is_adopted_and_the_command_repeats_harmlessly(
     cluster: Cluster, tmp_path: Path, parts: tuple[str, ...]
 ) -> None:
-    root = backup(cluster, tmp_path / "new", *parts)
+    root = copy_parts(cluster, tmp_path / "new", *parts)
     newest = newest_data(DISK, Paths(root))
     assert newest == cluster.manifest
-    report = begin(root)
+
+    report = run_init(root)
+
     assert report.outcome is InitOutcome.ADOPTED
     assert "2 rows" in report.text
     assert "are not here" in report.text
     assert set(rows_in(DISK, root)) == {("t", "a"), ("t", "b")}
+
+    # The new timeline descends from the old one, and n9 is its only voter.
     base = load_newest(DISK, Paths(root).store)
     assert base is not None
     assert base == report.base
@@ -85,7 +116,9 @@ def test_a_restored_backup_is_adopted_and_the_command_repeats_harmlessly(
     assert base.history.descends_from(newest.history)
     assert base.archiving.on
     assert base.archiving.through == base.point.index
-    again = begin(root)
+
+    # A second run changes nothing.
+    again = run_init(root)
     assert again.outcome is InitOutcome.ALREADY
     assert again.base == base
     assert len(swap.list_aside(DISK, root)) == 1
@@ -94,161 +127,187 @@ def test_a_restored_backup_is_adopted_and_the_command_repeats_harmlessly(
 def test_a_flat_copy_of_a_snapshot_is_adopted(cluster: Cluster, tmp_path: Path) -> None:
     root = tmp_path / "new"
     copy_tree(DISK, f"{cluster.paths.snapshots}/latest", f"{root}/raft/snapshots")
-    assert begin(str(root)).outcome is InitOutcome.ADOPTED
+    assert run_init(str(root)).outcome is InitOutcome.ADOPTED
     assert set(rows_in(DISK, str(root))) == {("t", "a"), ("t", "b")}
 
 
 def test_a_named_snapshot_is_adopted(cluster: Cluster, tmp_path: Path) -> None:
-    root = backup(cluster, tmp_path / "new", "raft/snapshots")
+    root = copy_parts(cluster, tmp_path / "new", "raft/snapshots")
     older = find_data(DISK, Paths(root))[1].manifest.snapshot_id
+
     with pytest.raises(NotFound):
-        begin(root, snapshot_id="77-7")
-    begin(root, snapshot_id=older)
+        run_init(root, snapshot_id="77-7")
+
+    run_init(root, snapshot_id=older)
     assert set(rows_in(DISK, root)) == {("t", "a")}
 
 
 def test_an_empty_directory_becomes_a_new_empty_cluster(tmp_path: Path) -> None:
     root = str(tmp_path / "new")
-    report = begin(root)
+    report = run_init(root)
+
     assert report.outcome is InitOutcome.CREATED
     assert "NEW, EMPTY" in report.text
     assert rows_in(DISK, root) == {}
-    assert begin(root).outcome is InitOutcome.ALREADY
+    assert run_init(root).outcome is InitOutcome.ALREADY
 
 
 def test_what_is_not_ours_and_a_nested_backup_are_named(cluster: Cluster, tmp_path: Path) -> None:
     root = tmp_path / "new"
-    backup(cluster, root / "var/lib/neumann", "store", "raft/snapshots")
+    copy_parts(cluster, root / "var/lib/neumann", "store", "raft/snapshots")
     (root / "etc/nginx").mkdir(parents=True)
+
     with pytest.raises(RefusedByState) as refused:
-        begin(str(root))
+        run_init(str(root))
     assert refused.value.detail["reason"] == "nested_backup"
     assert f"{root}/var/lib/neumann" in str(refused.value)
+
     shutil.rmtree(root / "var")
     with pytest.raises(RefusedByState, match="unknown files: etc"):
-        begin(str(root))
+        run_init(str(root))
 
 
 def test_incomplete_data_are_never_replaced_by_an_empty_cluster(cluster: Cluster, tmp_path: Path) -> None:
-    root = backup(cluster, tmp_path / "new", "store", "raft/snapshots")
+    root = copy_parts(cluster, tmp_path / "new", "store", "raft/snapshots")
     for table in Path(root).rglob("*.table"):
         table.unlink()
+
     with pytest.raises(Corrupt, match="missing"):
-        begin(root)
+        run_init(root)
     with pytest.raises(NotFound):
-        begin(root, snapshot_id=cluster.manifest.snapshot_id)
+        run_init(root, snapshot_id=cluster.manifest.snapshot_id)
     assert not DISK.exists(Paths(root).vote)
 
 
 def test_a_log_alone_is_never_replaced_by_an_empty_cluster(cluster: Cluster, tmp_path: Path) -> None:
     """Bug: without a manifest and a vote, the log counted as debris of a bootstrap, and was deleted."""
-    root = backup(cluster, tmp_path / "new", "raft/wal")
+    root = copy_parts(cluster, tmp_path / "new", "raft/wal")
     before = {path: path.read_bytes() for path in Path(root).rglob("*.wal")}
+
+    # The command, an embedded store and a starting server all refuse, and leave the log alone.
     with pytest.raises(RefusedByState):
-        begin(root)
+        run_init(root)
     with pytest.raises(RefusedByState), neumann.sync.open(root):
         pass
     assert decide(look(DISK, Paths(root)), "n1", {}, {}, bootstrap=True).action is Action.REFUSE
+    assert before
     assert before == {path: path.read_bytes() for path in Path(root).rglob("*.wal")}
+
+    # After `rejoin` has set the log aside, an empty cluster may begin.
     swap.rejoin(DISK, root, T0)
-    assert begin(root).outcome is InitOutcome.CREATED
+    assert run_init(root).outcome is InitOutcome.CREATED
 
 
 def test_an_older_snapshot_is_adopted_only_on_request(cluster: Cluster, tmp_path: Path) -> None:
-    root = backup(cluster, tmp_path / "new", "raft/snapshots")
+    root = copy_parts(cluster, tmp_path / "new", "raft/snapshots")
     shutil.rmtree(Path(root, "raft/snapshots/latest"))
     newest, older, *_ = find_data(DISK, Paths(root))
     Path(newest.directory, "manifest").unlink()
+
     with pytest.raises(Corrupt, match=older.manifest.snapshot_id):
-        begin(root)
-    begin(root, snapshot_id=older.manifest.snapshot_id)
+        run_init(root)
+
+    run_init(root, snapshot_id=older.manifest.snapshot_id)
     assert set(rows_in(DISK, root)) == {("t", "a")}
 
 
 def test_the_printed_command_adopts_the_older_snapshot(cluster, tmp_path, monkeypatch):
     """Bug: it lacked --bootstrap, and was refused."""
-    root = backup(cluster, tmp_path / "my data", "raft/snapshots")
+    root = copy_parts(cluster, tmp_path / "my data", "raft/snapshots")
     shutil.rmtree(Path(root, "raft/snapshots/latest"))
     Path(find_data(DISK, Paths(root))[0].directory, "manifest").unlink()
+
     with pytest.raises(Corrupt) as refused:
-        begin(root)
+        run_init(root)
+
     words = shlex.split(refused.value.remedy.partition("neumann-admin")[2])
     assert run_admin([*words, "--node-id", "n9"], {}, monkeypatch).code == 0
     assert set(rows_in(DISK, root)) == {("t", "a")}
 
 
 def test_the_printed_command_restores_a_leftover_log(cluster, tmp_path, monkeypatch):
-    root = backup(cluster, tmp_path / "my data", "raft/wal")
+    root = copy_parts(cluster, tmp_path / "my data", "raft/wal")
+
     with pytest.raises(RefusedByState) as refused:
-        begin(root)
+        run_init(root)
+
     words = shlex.split(refused.value.remedy.split("neumann-admin")[1].partition(";")[0])
-    ended = run_admin([*words, "--node-id", "n9", "--wal-dir", cluster.archive], {}, monkeypatch)
-    assert ended.code == 0, ended
+    result = run_admin([*words, "--node-id", "n9", "--wal-dir", cluster.archive], {}, monkeypatch)
+    assert result.code == 0, result
     assert set(rows_in(DISK, root)) == {("t", "a"), ("t", "b"), ("t", "tail")}
 
 
 def test_data_of_two_clusters_are_refused(cluster: Cluster, tmp_path: Path) -> None:
-    root = backup(cluster, tmp_path / "new", "store")
+    root = copy_parts(cluster, tmp_path / "new", "store")
     other = Cluster.fresh(DISK, str(tmp_path / "other"), 2)
     other.put("x", 1)
     other.snapshot()
     copy_tree(DISK, other.paths.snapshots, f"{root}/raft/snapshots")
+
     with pytest.raises(WrongHistory):
-        begin(root)
+        run_init(root)
 
 
 def test_a_members_state_is_refused_and_continues_with_new_timeline(cluster: Cluster) -> None:
+    # Give the member's cluster a second voter.
     member = Paths(cluster.root)
     newest = load_newest(DISK, member.store)
     assert newest is not None
     others = empty_base("n2", "h2", b"2" * 16, T0, b"c" * 16, 1, 1).configuration.members
-    of_two = newest._replace(configuration=newest.configuration.with_member(others[0]))
-    write_manifest(DISK, member.store, of_two)
+    with_two_voters = newest._replace(configuration=newest.configuration.with_member(others[0]))
+    write_manifest(DISK, member.store, with_two_voters)
+
     with pytest.raises(RefusedByState, match="--new-timeline"):
-        begin(cluster.root)
-    set_mark(cluster, cluster.log.last.index)
-    report = begin(cluster.root, new_timeline=True)
+        run_init(cluster.root)
+
+    set_sync_mark(cluster, cluster.log.last.index)
+    report = run_init(cluster.root, new_timeline=True)
     assert "may be lost" in report.text
     assert set(rows_in(DISK, cluster.root)) == {("t", "a"), ("t", "b"), ("t", "tail")}
     assert report.base.configuration.voters == ("n9",)
 
 
-def set_mark(cluster: Cluster, index: int) -> None:
-    point = cluster.log.last
-    mark = SyncMark(1, 64, index, point.term, point.chain, 0, 0)
-    path = cluster.paths.sync_mark
-    TwoSlotFile(DISK, path, node_files.encode_mark_slot, node_files.decode_mark).create(mark)
-
-
 def test_new_timeline_refuses_where_the_log_lost_what_was_synced(cluster: Cluster) -> None:
-    set_mark(cluster, cluster.log.last.index + 1)
+    set_sync_mark(cluster, cluster.log.last.index + 1)
     with pytest.raises(Corrupt, match="synced up to"):
-        begin(cluster.root, new_timeline=True)
+        run_init(cluster.root, new_timeline=True)
 
 
 def test_a_running_cluster_blocks_a_bootstrap(cluster: Cluster, tmp_path: Path) -> None:
     alive = {"cluster_id": cluster.manifest.history.cluster_id, "serves": True}
     env = make_env(DISK, peers=Peers({"h2:7878": alive}))
-    root = backup(cluster, tmp_path / "new", "store")
+    root = copy_parts(cluster, tmp_path / "new", "store")
+
     for directory in (root, str(tmp_path / "empty")):
         with pytest.raises(InUse, match="n2 at h2:7878"):
-            begin(directory, env, peers={"n2": "h2:7878"})
+            run_init(directory, env, peers={"n2": "h2:7878"})
         assert not DISK.exists(Paths(directory).vote)
 
 
 def test_no_empty_cluster_begins_beside_a_member_without_a_leader(cluster: Cluster, tmp_path: Path) -> None:
-    """Bug: only a peer that serves was an obstacle. On an empty disk beside the last member of a lost
-    majority, a second cluster began, and the third node joined it."""
-    stuck = {"cluster_id": cluster.manifest.history.cluster_id, "serves": False, "vote": True, "data": None}
-    waiting = {"cluster_id": b"", "serves": False, "vote": False, "data": None}
-    env = make_env(DISK, peers=Peers({"h1:7878": stuck, "h2:7878": waiting}))
+    """Bug: only a peer that serves was an obstacle.
+
+    On an empty disk beside the last member of a lost majority, a second cluster began, and the third node
+    joined it.
+    """
+    leaderless_member = {
+        "cluster_id": cluster.manifest.history.cluster_id,
+        "serves": False,
+        "vote": True,
+        "data": None,
+    }
+    empty_node = {"cluster_id": b"", "serves": False, "vote": False, "data": None}
+    env = make_env(DISK, peers=Peers({"h1:7878": leaderless_member, "h2:7878": empty_node}))
     empty = str(tmp_path / "empty")
+
     with pytest.raises(RefusedByState) as refused:
-        begin(empty, env, peers={"n1": "h1:7878", "n2": "h2:7878"})
+        run_init(empty, env, peers={"n1": "h1:7878", "n2": "h2:7878"})
     assert refused.value.detail == {"voting": ["n1"]}
     assert "/health" in str(refused.value.remedy)
     assert not DISK.exists(Paths(empty).vote)
-    assert begin(empty, env, peers={"n2": "h2:7878"}).outcome is InitOutcome.CREATED
+
+    # An empty peer alone is no obstacle.
+    assert run_init(empty, env, peers={"n2": "h2:7878"}).outcome is InitOutcome.CREATED
 
 
 def test_no_empty_cluster_begins_beside_a_peer_with_data(cluster: Cluster, tmp_path: Path) -> None:
@@ -256,48 +315,58 @@ def test_no_empty_cluster_begins_beside_a_peer_with_data(cluster: Cluster, tmp_p
     holding = {"cluster_id": b"", "serves": False, "vote": False, "data": ["1-0000000000000001", 9, b"", 1]}
     env = make_env(DISK, peers=Peers({"h1:7878": holding}))
     empty = str(tmp_path / "empty")
+
     with pytest.raises(RefusedByState) as refused:
-        begin(empty, env, peers={"n1": "h1:7878"})
+        run_init(empty, env, peers={"n1": "h1:7878"})
     assert refused.value.detail == {"holding_data": ["n1"]}
     assert not DISK.exists(Paths(empty).vote)
-    root = backup(cluster, tmp_path / "new", "store")
-    assert begin(root, env, peers={"n1": "h1:7878"}).outcome is InitOutcome.ADOPTED
+
+    # A node that has data itself may adopt them.
+    root = copy_parts(cluster, tmp_path / "new", "store")
+    assert run_init(root, env, peers={"n1": "h1:7878"}).outcome is InitOutcome.ADOPTED
 
 
 @pytest.mark.integration
 def test_every_crash_point_of_an_adoption_leaves_data_that_can_be_adopted() -> None:
-    model = SimDisk()
-    cluster = Cluster.fresh(model, "/world", 1)
+    # A durable copy of a backup in /new. Each round works on a fork of this disk.
+    template = SimDisk()
+    cluster = Cluster.fresh(template, "/world", 1)
     cluster.put("a", 1)
     cluster.snapshot()
     root = "/new"
-    copy_tree(model, cluster.paths.store, f"{root}/store")
-    copy_tree(model, cluster.paths.snapshots, f"{root}/raft/snapshots")
+    copy_tree(template, cluster.paths.store, f"{root}/store")
+    copy_tree(template, cluster.paths.snapshots, f"{root}/raft/snapshots")
     for path in ("/", root, f"{root}/store", f"{root}/raft", f"{root}/raft/snapshots"):
-        model.sync_dir(path)
-    for name in model.list(f"{root}/raft/snapshots"):
-        model.sync_dir(f"{root}/raft/snapshots/{name}")
-    env = make_env(model)
+        template.sync_dir(path)
+    for name in template.list(f"{root}/raft/snapshots"):
+        template.sync_dir(f"{root}/raft/snapshots/{name}")
+
+    env = make_env(template)
     crashes = 0
     for step in range(0, 200, 2):
-        disk = model.fork()
+        # The power fails at this disk operation.
+        disk = template.fork()
         disk.crash_at = disk.operations + step
         try:
             run_adopt(disk, root, env)
         except SimCrash:
             crashes += 1
             disk = disk.crash(random.Random(step))
+
+        # A restart finishes or undoes the swap, and adopts again if it was undone.
         disk.crash_at = None
         swap.finish_or_undo(disk, root)
         if not disk.exists(Paths(root).vote):
             run_adopt(disk, root, env)
+
         assert {key for _, key in rows_in(disk, root)} == {"a"}
         identity = node_files.decode_identity(disk.open(Paths(root).identity).pread(4096, 0), "identity")
         base = load_newest(disk, Paths(root).store)
         assert base is not None
         assert identity.timeline == base.history.timeline
-        assert len(base.history.records) == 2
-    assert 20 < crashes < 100
+        assert len(base.history.records) == 2  # Exactly one new timeline has begun.
+
+    assert 20 < crashes < 100  # The last of the 100 rounds ran to the end.
 
 
 def run_adopt(disk: SimDisk, root: str, env: Env) -> None:
@@ -306,24 +375,30 @@ def run_adopt(disk: SimDisk, root: str, env: Env) -> None:
 
 @pytest.mark.integration
 def test_every_crash_point_of_a_formation_leaves_no_member_or_a_complete_one() -> None:
-    model = SimDisk()
-    model.make_dirs("/n1")
+    template = SimDisk()
+    template.make_dirs("/n1")
     paths = Paths("/n1")
-    base = empty_base("n1", "h1", b"s" * 16, T0, b"c" * 16, 1, 1024)
-    formed = set()
+    base = new_cluster_manifest()
+    has_vote_outcomes = set()
+
+    # The power fails at each of the first 60 disk operations, with four random outcomes each.
     for number in range(240):
-        disk = model.fork()
+        disk = template.fork()
         disk.crash_at = disk.operations + number // 4
         try:
-            write_member(disk, paths, base, "n1", b"s" * 16, SEGMENT_BYTES, 0)
+            write_n1(disk, paths, base)
         except SimCrash:
             disk = disk.crash(random.Random(number))
         disk.crash_at = None
-        formed.add(disk.exists(paths.vote))
+        has_vote_outcomes.add(disk.exists(paths.vote))
+
+        # The vote file makes the directory a member's. Without it, the next start must begin afresh.
         if not disk.exists(paths.vote):
             state = look(disk, paths)
-            assert state.data is None and not state.foreign, "the next start forms a cluster too"
-            write_member(disk, paths, base, "n1", b"s" * 16, SEGMENT_BYTES, 0)
+            assert state.data is None, "the next start forms a cluster too"
+            assert not state.foreign, "the next start forms a cluster too"
+            write_n1(disk, paths, base)
+
         assert load_newest(disk, paths.store) == base
         for decode, path in (
             (node_files.decode_vote, paths.vote),
@@ -332,17 +407,21 @@ def test_every_crash_point_of_a_formation_leaves_no_member_or_a_complete_one() -
         ):
             decode(disk.open(path).pread(1 << 20, 0), path)
         assert len(disk.list(paths.wal)) == 1
-    assert formed == {True, False}
+
+    assert has_vote_outcomes == {True, False}
 
 
 def test_a_new_member_costs_few_syncs() -> None:
-    """Bug: a new store synced a directory for each file, and most of the time of `neumann.open` was that."""
+    """Bug: a new store synced a directory for each file, which took most of the time of `neumann.open`."""
     disk = SimDisk()
     disk.make_dirs("/n1")
     disk.record = []
-    base = empty_base("n1", "h1", b"s" * 16, T0, b"c" * 16, 1, 1024)
-    write_member(disk, Paths("/n1"), base, "n1", b"s" * 16, SEGMENT_BYTES, 0)
-    assert sum(isinstance(change.does, ContentSync | NamesSync) for change in disk.record) <= 16
+    base = new_cluster_manifest()
+
+    write_n1(disk, Paths("/n1"), base)
+
+    syncs = [change for change in disk.record if isinstance(change.does, ContentSync | NamesSync)]
+    assert 0 < len(syncs) <= 16
 
 
 def test_formations_that_crashes_interrupted_leave_nothing_of_each_other() -> None:
@@ -352,49 +431,59 @@ def test_formations_that_crashes_interrupted_leave_nothing_of_each_other() -> No
     disk = SimDisk()
     disk.make_dirs("/n1")
     paths = Paths("/n1")
-    first, second = (empty_base("n1", "h1", b"s" * 16, T0, id * 16, 1, 1024) for id in (b"a", b"b"))
+    first = new_cluster_manifest(b"a" * 16)
+    second = new_cluster_manifest(b"b" * 16)
+
+    # Each start is interrupted before its vote is written.
     for base in (first, second, first):
-        write_member(disk, paths, base, "n1", b"s" * 16, SEGMENT_BYTES, 0)
+        write_n1(disk, paths, base)
         assert open_published(disk, f"{paths.snapshots}/{base.snapshot_id}") == base
         disk.unlink(paths.vote)
         state = look(disk, paths)
         assert state.history is None
         assert state.data is None
+
     write_manifest(disk, paths.store, second)
     assert look(disk, paths).data is None
 
 
 def test_outdated_advice_is_refused(cluster: Cluster) -> None:
+    """Printed recovery instructions carry `if_log_end`, so that they are refused if the log has changed."""
     end = cluster.log.last.index
-    set_mark(cluster, end)
+    set_sync_mark(cluster, end)
+
     with pytest.raises(RefusedByState) as refused:
-        begin(cluster.root, new_timeline=True, if_log_end=end - 1)
+        run_init(cluster.root, new_timeline=True, if_log_end=end - 1)
     assert refused.value.detail == {"log_end": end, "expected": end - 1}
     with pytest.raises(RefusedByState) as refused:
-        begin(cluster.root, new_timeline=True, if_log_end=0)
+        run_init(cluster.root, new_timeline=True, if_log_end=0)
     assert refused.value.detail["expected"] == 0
-    assert begin(cluster.root, new_timeline=True, if_log_end=end).outcome is InitOutcome.ADOPTED
+
+    assert run_init(cluster.root, new_timeline=True, if_log_end=end).outcome is InitOutcome.ADOPTED
 
 
 def test_new_timeline_takes_the_published_copy_of_a_corrupt_manifest(cluster: Cluster) -> None:
     """Bug: it began with an older snapshot, to which the log did not reach back, and was refused."""
-    set_mark(cluster, cluster.log.last.index)
+    set_sync_mark(cluster, cluster.log.last.index)
     for path in Path(cluster.paths.store).glob("*.manifest"):
         path.write_bytes(path.read_bytes()[:-1])
-    assert "3 rows" in begin(cluster.root, new_timeline=True).text
+
+    assert "3 rows" in run_init(cluster.root, new_timeline=True).text
 
 
 def test_all_of_its_refusals_have_an_exit_code(tmp_path: Path) -> None:
     with pytest.raises(NeumannError) as refused:
-        begin(str(tmp_path / "x"), new_timeline=True)
-    assert refused.value.exit_code == 9
+        run_init(str(tmp_path / "x"), new_timeline=True)
+    assert refused.value.exit_code == RefusedByState.exit_code
 
 
 def test_the_advice_for_members_that_all_lost_their_votes_keeps_the_log(cluster: Cluster) -> None:
-    set_mark(cluster, cluster.log.last.index)
+    set_sync_mark(cluster, cluster.log.last.index)
     DISK.unlink(cluster.paths.vote)
+
     on_disk = look(DISK, cluster.paths)
     assert on_disk.has_member_state
     assert on_disk.end[1] == cluster.log.last.index
-    begin(cluster.root, new_timeline=True, if_log_end=on_disk.end[1])
+
+    run_init(cluster.root, new_timeline=True, if_log_end=on_disk.end[1])
     assert ("t", "tail") in rows_in(DISK, cluster.root)

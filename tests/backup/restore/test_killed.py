@@ -1,7 +1,7 @@
-"""wal-replay is killed with SIGKILL at random moments. The directory then holds the complete old state or the
-complete new one.
+"""`wal-replay` is killed at random times, and leaves the complete old state or the complete new one.
 
-The same command again finishes or undoes what had begun, and ends with exactly the rows of the target.
+The same command again finishes or undoes what had begun, and ends with exactly the rows of the target. A
+restore in place keeps the old state in aside/. The bytes of the vote file identify that state.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
@@ -25,17 +26,17 @@ from tests.support.histories import Cluster, Rows, rows_in
 pytestmark = pytest.mark.integration
 
 DISK = RealDisk()
-_CALL = "import sys; from neumann.cli.admin import main; sys.argv[0] = 'neumann-admin'; main()"
+_ADMIN_SCRIPT = "import sys; from neumann.cli.admin import main; sys.argv[0] = 'neumann-admin'; main()"
 
 
-def command(cluster: Cluster, data: Path, index: int) -> list[str]:
+def replay_command(cluster: Cluster, data: Path, index: int) -> list[str]:
     words = ["wal-replay", "--wal-dir", cluster.archive, "--until-index", str(index), "--yes", "--quiet"]
     words += ["--jobs", "3"]
-    return [sys.executable, "-c", _CALL, *words, "--data-dir", str(data), "--node-id", "n1"]
+    return [sys.executable, "-c", _ADMIN_SCRIPT, *words, "--data-dir", str(data), "--node-id", "n1"]
 
 
 def kill_after(words: list[str], seconds: float) -> bool:
-    """Whether the kill came before the end."""
+    """Run a command, and kill it after this time. Returns whether it was still running then."""
     process = subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
     try:
         _, stderr = process.communicate(timeout=seconds)
@@ -47,58 +48,69 @@ def kill_after(words: list[str], seconds: float) -> bool:
         return True
 
 
-def state_of(data: Path) -> tuple[Rows, bytes]:
-    """The rows that a start would open, and the vote, after a start has finished or undone the swap."""
+class State(NamedTuple):
+    rows: Rows
+    vote: bytes
+
+
+def state_of(data: Path) -> State:
+    """Finish or undo an interrupted swap, as a start does, and return the directory's state."""
     swap.finish_or_undo(DISK, str(data))
     paths = Paths(str(data))
     manifest = load_newest(DISK, paths.store)
     assert manifest is not None
-    return rows_in(DISK, str(data)), read_file(DISK, paths.vote)
+    return State(rows_in(DISK, str(data)), read_file(DISK, paths.vote))
 
 
-def rounds(count: int, tmp_path: Path) -> None:
+def kill_restores(count: int, tmp_path: Path) -> None:
+    """Kill `count` restores to the middle of a random log, each in a copy of the data directory."""
     rng = random.Random(count)
     cluster = Cluster.fresh(DISK, str(tmp_path), 5)
     cluster.work(60)
     cluster.seal()
     index = cluster.frames[len(cluster.frames) // 2].last
-    wanted = cluster.rows_at(index)
+    expected_rows = cluster.rows_at(index)
+
+    # Time an undisturbed restore.
     began = time.monotonic()
-    subprocess.run([*command(cluster, tmp_path / "timed", index)], check=True, capture_output=True)
-    whole_s = time.monotonic() - began
+    subprocess.run([*replay_command(cluster, tmp_path / "timed", index)], check=True, capture_output=True)
+    duration_s = time.monotonic() - began
+
     old = state_of(Path(cluster.root))
-    outcomes = set()
+    kills = 0
     for number in range(count):
         data = tmp_path / f"round-{number}"
         shutil.copytree(cluster.root, data)
-        # The first third of the time is the interpreter's start; most kills fall behind it.
-        moment_s = whole_s * rng.uniform(0.2, 1.1)
-        was_killed = kill_after(command(cluster, data, index), moment_s)
-        stands = state_of(data)
-        is_old = stands == old
-        assert is_old or stands[0] == wanted
-        outcomes.add((was_killed, is_old))
-        if is_old:
-            subprocess.run(command(cluster, data, index), check=True, capture_output=True)
+
+        # The interpreter's start takes the first third of the time, and most kills come after it.
+        delay_s = duration_s * rng.uniform(0.2, 1.1)
+        kills += kill_after(replay_command(cluster, data, index), delay_s)
+
+        state = state_of(data)
+        if state == old:
+            subprocess.run(replay_command(cluster, data, index), check=True, capture_output=True)
         else:
-            assert kept_aside(data) == old[1]
-        assert state_of(data)[0] == wanted
-        assert kept_aside(data) == old[1]
+            assert state.rows == expected_rows
+            assert vote_in_aside(data) == old.vote
+
+        assert state_of(data).rows == expected_rows
+        assert vote_in_aside(data) == old.vote
         shutil.rmtree(data)
-    assert any(was_killed for was_killed, _ in outcomes), "no kill came before the end"
+
+    assert kills, "no kill came before the end"
 
 
-def kept_aside(data: Path) -> bytes:
-    """The vote of the one state in aside/."""
+def vote_in_aside(data: Path) -> bytes:
+    """Return the vote file of the only state in aside/."""
     (kept,) = (data / "aside").iterdir()
     return (kept / "raft/vote").read_bytes()
 
 
 def test_a_few_kill_times(tmp_path: Path) -> None:
-    rounds(6, tmp_path)
+    kill_restores(6, tmp_path)
 
 
 @pytest.mark.release
 @pytest.mark.timeout(1200)
 def test_fifty_kill_times(tmp_path: Path) -> None:
-    rounds(50, tmp_path)
+    kill_restores(50, tmp_path)

@@ -1,4 +1,9 @@
-"""What a restore says that it discards, and that counting it can neither fail nor block the restore."""
+"""A restore reports the archived writes after its target, which it discards. Counting them never stops it.
+
+The count is `later` in the plan: the numbers of `puts` and `deletes`, the `first` discarded write, and in
+`unread` the reasons why the count is incomplete. `Branches` (branches.py) builds an archive with several
+timelines and predicts each restore. `serving` presents a directory as a local S3 bucket.
+"""
 
 from __future__ import annotations
 
@@ -38,13 +43,17 @@ def _tolerate_a_stalled_machine(monkeypatch):
 
 
 @pytest.fixture
-def written(monkeypatch):
-    """The time and the operations of each entry that a `Cluster` writes, by timeline and index."""
-    entries, write = {}, Cluster.write
+def writes(monkeypatch):
+    """Records each `Cluster` entry with a put or delete, as (timeline, index) -> (time, ops)."""
+    entries = {}
+    write = Cluster.write
 
     def record(cluster, kind, commands, effect=None):
         frame = write(cluster, kind, commands, effect)
-        for index, data in enumerate(commands if kind is Kind.DATA else (), frame.first):
+        if kind is not Kind.DATA:
+            return frame
+
+        for index, data in enumerate(commands, frame.first):
             op, *_, rows = command.decode(data)
             ops = [row[0] for row in rows] if op == BATCH else [op]
             if {PUT, DELETE} & set(ops):
@@ -68,19 +77,24 @@ def random_family(root, seed):
     return family
 
 
-def entries_of(branch, written):
-    """Return the keys in `written` of the branch's own entries, and of those that it has inherited."""
+def entries_of(branch, writes):
+    """Return the keys in `writes` of the branch's own entries, and of those that it has inherited."""
     ends = {str(record.timeline): branch.fork_of(number) for number, record in enumerate(branch.records)}
-    return {(timeline, index) for timeline, index in written if index <= ends.get(timeline, 0)}
+    return {(timeline, index) for timeline, index in writes if index <= ends.get(timeline, 0)}
 
 
 def live_branches(family):
     """Return the newest branch, and those that were still written to after it was created."""
     *older, newest = family.branches
-    return [newest, *(one for one in older if any(f.time_ns > newest.made_ns for f in family._data(one)))]
+
+    def was_written_later(branch):
+        return any(frame.time_ns > newest.made_ns for frame in family._data(branch))
+
+    return [newest, *filter(was_written_later, older)]
 
 
 def printed_count(text, verb):
+    """Return the number of rows that the plan's text reports as "written" or "deleted"."""
     match = re.search(rf"in all: .*?(\d+) rows? {verb}", text)
     return int(match[1]) if match else 0
 
@@ -89,21 +103,21 @@ def printed_count(text, verb):
 @pytest.mark.parametrize(
     "seed", [*range(8), *(pytest.param(seed, marks=pytest.mark.release) for seed in range(8, 100))]
 )
-def test_the_printed_numbers_match_a_model(tmp_path, written, seed):
+def test_the_printed_numbers_match_a_model(tmp_path, writes, seed):
     family = random_family(tmp_path, seed)
     live = live_branches(family)
-    current = set().union(*(entries_of(branch, written) for branch in live))
+    current = set().union(*(entries_of(branch, writes) for branch in live))
     targets = [family.random_target() for _ in range(20)]
     reachable = [target for target in targets if not family.expected(*target).exit_code]
     assert reachable
 
     for target, timeline in reachable:
+        # By the model, a restore loses the current writes that are not in its own lineage up to the cut.
         origin, cut_index = family.expected(target, timeline).origin
         [restored] = (branch for branch in family.branches if branch.name == origin)
-        lost = current - {
-            (name, index) for name, index in entries_of(restored, written) if index <= cut_index
-        }
-        ops = Counter(op for entry in lost for op in written[entry][1])
+        kept = {(name, index) for name, index in entries_of(restored, writes) if index <= cut_index}
+        lost = current - kept
+        ops = Counter(op for entry in lost for op in writes[entry][1])
 
         summary = summarize(plan_restore(make_env(DISK), family.request(target, timeline, f"{tmp_path}/to")))
         text = "\n".join(plan_lines(summary))
@@ -113,7 +127,7 @@ def test_the_printed_numbers_match_a_model(tmp_path, written, seed):
         assert printed_count(text, "deleted") == ops[DELETE], text
         assert ("no archived write" in text) == (not lost), text
         if lost:
-            first_ns, first_index = min((written[name, index][0], index) for name, index in lost)
+            first_ns, first_index = min((writes[name, index][0], index) for name, index in lost)
             assert f"at {time_text(first_ns)} (index {first_index:,})" in text
             assert f"up to {time_text(max(branch.end.time_ns for branch in live), 0)}" in text
             assert summary.later.since_ns <= first_ns
@@ -121,11 +135,18 @@ def test_the_printed_numbers_match_a_model(tmp_path, written, seed):
 
 
 def test_sessions_locks_and_expiry_are_not_writes(tmp_path):
-    cluster, value = Cluster.fresh(DISK, str(tmp_path)), command.pack_value(1)
-    kept, record = cluster.put("kept", 1), command.expiry_key("t", "a")
+    cluster = Cluster.fresh(DISK, str(tmp_path))
+    value = command.pack_value(1)
+    kept = cluster.put("kept", 1)
+
+    # None of these counts: a new session, a lock, the deletion of an expired row, a malformed command.
+    record = command.expiry_key("t", "a")
     expiry = [(DELETE, EXPIRY_TABLE, record, (REVISION, 1), None), (DELETE, "t", "a", None, None)]
-    lock, malformed = command.encode_put(LOCK_TABLE, "l", value), value
+    lock = command.encode_put(LOCK_TABLE, "l", value)
+    malformed = value
     cluster.write(Kind.DATA, [command.encode_open(), lock, command.encode_batch(expiry), malformed])
+
+    # A put with an expiry record counts once.
     expiring_put = [(PUT, "t", "a", None, value), (PUT, EXPIRY_TABLE, record, None, value)]
     first = cluster.write(Kind.DATA, [command.encode_batch(expiring_put)])
     end = cluster.seal()
@@ -139,7 +160,8 @@ def test_sessions_locks_and_expiry_are_not_writes(tmp_path):
 
 # --- an incomplete count -------------------------------------------------------------------------
 
-SEGMENTS, ROWS = 12, 20
+SEGMENTS = 12
+ROWS = 20  # in each segment
 LATER_ROWS = (SEGMENTS - 1) * ROWS
 TARGET = "--until-index", ROWS
 FAULTS = {
@@ -163,10 +185,10 @@ def restore(tmp_path, monkeypatch):
 
     def restore_from(location, *target, environ=None):
         words = "restore", "--repo", location, *target, "--to", tmp_path / "to", "--format", "json"
-        ended = run_admin(words, environ or {}, monkeypatch)
-        assert ended.code == 0, ended
-        later = ended.json["plan"]["later"]
-        assert ("not all counted" in ended.err) == bool(later["unread"])
+        result = run_admin(words, environ or {}, monkeypatch)
+        assert result.code == 0, result
+        later = result.json["plan"]["later"]
+        assert ("not all counted" in result.err) == bool(later["unread"])
         return later
 
     return restore_from
@@ -222,17 +244,17 @@ def test_latest_reads_nothing(tmp_path):
 
 # --- remote and hung repositories ----------------------------------------------------------------
 
-BACKUP = f"{SEGMENTS // 2 * (ROWS + 1)}-1"
+BACKUP = f"{SEGMENTS // 2 * (ROWS + 1)}-1"  # Its ID is index-term, and each segment has a seal.
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
     ("target", "later_files"),
     [
-        (TARGET, SEGMENTS - 1),
-        (("--until", time_text(time_of(0) + 1000)), SEGMENTS - 1),
-        (("latest",), SEGMENTS // 2),
-        (("--until-name", BACKUP), SEGMENTS // 2),
+        pytest.param(TARGET, SEGMENTS - 1, id="index"),
+        pytest.param(("--until", time_text(time_of(0) + 1000)), SEGMENTS - 1, id="time"),
+        pytest.param(("latest",), SEGMENTS // 2, id="latest backup"),
+        pytest.param(("--until-name", BACKUP), SEGMENTS // 2, id="named backup"),
     ],
 )
 def test_no_file_is_downloaded_twice(repo, restore, target, later_files):
@@ -314,8 +336,8 @@ def test_a_hung_read_blocks_neither_the_restore_nor_its_exit(repo, tmp_path, req
         environ |= request.getfixturevalue("host").environ
     words = "restore", "--repo", f"{prefix}{repo}", *TARGET, "--to", tmp_path / "to", "--format", "json"
 
-    ended = run([sys.executable, "-c", HANGING_ADMIN, *words], environ)
+    result = run([sys.executable, "-c", HANGING_ADMIN, *words], environ)
 
-    assert ended.code == 0, ended
-    assert ended.json["restored"]["index"] == ROWS
-    assert ended.json["plan"]["later"]["unread"] == ["counting stops after 0.5 s"]
+    assert result.code == 0, result
+    assert result.json["restored"]["index"] == ROWS
+    assert result.json["plan"]["later"]["unread"] == ["counting stops after 0.5 s"]

@@ -1,4 +1,7 @@
-"""A name may belong to a restore point, to a backup, or to both."""
+"""`until_name` may name a restore point or a backup. If both have the name, the point wins, with a warning.
+
+`Months` builds a repository, with one backup for each day that passes.
+"""
 
 import pytest
 
@@ -20,11 +23,16 @@ def test_a_warning_names_the_backup_that_a_restore_point_hides(
     [backup] = months.repository().backups()
     months.repository().write_record(BACKUP, backup.id, {"name": backup_name})
     repository = Repository(months.path)
+
     if is_restore:
         index = repository.restore(tmp_path / "restored", until_name="upgrade", dry_run=True).index
     else:
         with repository.open_at(until_name="upgrade") as past:
             index = past.index
+
     assert index == (point.last if point_name == "upgrade" else backup.published.index)
-    assert len(caplog.messages) == (point_name == backup_name)
-    assert all(backup.id in message for message in caplog.messages)
+    if point_name == backup_name:
+        [warning] = caplog.messages
+        assert backup.id in warning
+    else:
+        assert caplog.messages == []

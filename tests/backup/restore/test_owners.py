@@ -1,4 +1,4 @@
-"""A restore by root that does not finish leaves nothing that locks out the service's user."""
+"""A restore that root runs, and that does not finish, leaves nothing that locks out the service's user."""
 
 import errno
 import os
@@ -19,23 +19,27 @@ pytestmark = [
     pytest.mark.skipif(os.geteuid() != 0, reason="only root changes owners"),
 ]
 
-SERVICE = 1234
+SERVICE_UID = 1234
 
 
 @pytest.fixture
 def data(tmp_path):
-    """The service's data directory, without a lock or scratch/."""
+    """A data directory that belongs to the service's user, without a lock file or scratch/."""
     Months(tmp_path).pass_days(1)
-    Repository(tmp_path / "repo").restore(data := tmp_path / "service", until="latest")
+    data = tmp_path / "service"
+    Repository(tmp_path / "repo").restore(data, until="latest")
+
     shutil.rmtree(data / "scratch")
     (data / "lock").unlink()
     for path in (data, *data.rglob("*")):
-        os.chown(path, SERVICE, SERVICE)
+        os.chown(path, SERVICE_UID, SERVICE_UID)
     return data
 
 
 @pytest.fixture(params=["command", "library"])
-def restore_in_vain(request, data, tmp_path, monkeypatch):
+def run_failing_restore(request, data, tmp_path, monkeypatch):
+    """A function that restores into `data`, by the command or the library, and asserts that this fails."""
+
     def by_command():
         words = ["restore", "--repo", tmp_path / "repo", "--until", "latest", "--data-dir", data, "--again"]
         assert run_admin(words, {}, monkeypatch).code != 0
@@ -55,27 +59,31 @@ def owners(data):
 @pytest.mark.parametrize(
     ("module", "step"), [(execute, "replay_into"), (renames, "_swap"), (execute, "_remember_downloads")]
 )
-def test_the_service_owns_what_is_left(data, restore_in_vain, monkeypatch, module, step, error):
+def test_the_service_owns_what_is_left(data, run_failing_restore, monkeypatch, module, step, error):
+    """The restore fails while it replays the log, while it swaps the states, or afterwards."""
+
     def fail(*arguments):
         raise error
 
     monkeypatch.setattr(module, step, fail)
-    restore_in_vain()
+    run_failing_restore()
+
     assert (data / "lock").exists()
     assert (data / "scratch").exists()
-    of_root = [path for path, owner in owners(data).items() if owner != SERVICE]
+    not_owned = [path for path, owner in owners(data).items() if owner != SERVICE_UID]
     if step == "replay_into":  # The service only deletes the staged files.
-        of_root = [path for path in of_root if path.is_dir() or not path.is_relative_to(data / "scratch")]
-    assert of_root == []
+        not_owned = [path for path in not_owned if path.is_dir() or not path.is_relative_to(data / "scratch")]
+    assert not_owned == []
 
 
-def test_a_refused_restore_keeps_the_owners_of_a_running_node(data, restore_in_vain):
+def test_a_refused_restore_keeps_the_owners_of_a_running_node(data, run_failing_restore):
     lock = RealDisk().lock(str(data / "lock"))
     try:
-        os.chown(data / "lock", SERVICE, SERVICE)
+        os.chown(data / "lock", SERVICE_UID, SERVICE_UID)
         os.chown(data, 54_321, 54_321)  # as with a container's volume
         before = owners(data)
-        restore_in_vain()
+
+        run_failing_restore()
         assert owners(data) == before
     finally:
         lock.release()

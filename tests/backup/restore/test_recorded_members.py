@@ -1,5 +1,9 @@
-"""Restores query the members that the log records. Bug: they knew only `peers`, and so created a second
-cluster beside the machines that `member-add` had added."""
+"""Before a restore, the members that the log records are asked whether the cluster is still serving.
+
+Bug: only the nodes in the setting `peers` were asked, so a restore created a second cluster beside the
+machines that `member-add` had added. `Peers` fakes the network: only the given addresses respond.
+`report.adopted` is set if the restore was carried out.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ from tests.support.cli import files
 from tests.support.histories import SEGMENT_BYTES, Cluster, Peers, make_env
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
-LINE = 'peers = ["n1=h1:7878", "n4=h4:7878", "n5=h5:7878"]'
+CURRENT_PEERS_LINE = 'peers = ["n1=h1:7878", "n4=h4:7878", "n5=h5:7878"]'
 BEFORE_THE_CHANGE = Target(TargetKind.INDEX, "index 2", index=2)
 
 
@@ -30,6 +34,7 @@ def addresses(*numbers):
 
 
 def set_members(cluster, *numbers, removed=()):
+    """Write a configuration with the voters n<number> to the cluster's log."""
     members = (Member(node_id, b"s" * 16, address, VOTER) for node_id, address in addresses(*numbers).items())
     configuration = Configuration(tuple(members), removed)
     cluster.write_special(configuration)
@@ -51,11 +56,12 @@ def cluster(tmp_path):
 
 
 def serving(cluster, address="h4:7878", **changes):
+    """Return a network in which one node replies that it serves this cluster. `changes` alter that."""
     return Peers({address: {"cluster_id": cluster.manifest.history.cluster_id, "serves": True} | changes})
 
 
-async def restored(cluster, network=None, **changes):
-    """The report of a restore of n1, and its notes about the members."""
+async def restore_n1(cluster, network=None, **changes):
+    """Restore n1 to before the change of members. Returns the report, and the notes about the members."""
     env = make_env(peers=network)
     options = RestoreOptions(
         BEFORE_THE_CHANGE, cluster.root, "n1", "h1:7878", wal_dir=cluster.archive, segment_bytes=SEGMENT_BYTES
@@ -67,6 +73,7 @@ async def restored(cluster, network=None, **changes):
 
 @pytest.mark.parametrize("source", ["own log", "own snapshot", "archived log", "backup"])
 async def test_a_serving_member_blocks_although_it_was_added_after_the_target(cluster, tmp_path, source):
+    # Leave the new membership only in that source.
     backups = str(tmp_path / "backups") if source == "backup" else ""
     if source == "archived log":
         cluster.seal()
@@ -76,32 +83,35 @@ async def test_a_serving_member_blocks_although_it_was_added_after_the_target(cl
         shutil.rmtree(cluster.paths.wal)
     if not source.startswith("own"):
         shutil.rmtree(cluster.root)
+
     with pytest.raises(InUse, match="n4 at h4:7878"):
-        await restored(cluster, serving(cluster), snapshot_dir=backups)
+        await restore_n1(cluster, serving(cluster), snapshot_dir=backups)
 
 
 async def test_outdated_peers_are_refused_until_the_printed_line_is_set(cluster):
     before = files(Path(cluster.paths.raft))
+
     with pytest.raises(InUse) as refused:
-        await restored(cluster, peers=addresses(2, 3))
+        await restore_n1(cluster, peers=addresses(2, 3))
     assert refused.value.detail == {"reason": "outdated_peers", "peers": addresses(1, 4, 5)}
-    assert LINE in refused.value.remedy
+    assert CURRENT_PEERS_LINE in refused.value.remedy
     assert files(Path(cluster.paths.raft)) == before
-    report, notes = await restored(cluster, peers=addresses(4, 5))
+
+    report, notes = await restore_n1(cluster, peers=addresses(4, 5))
     assert report.adopted
     assert not notes
 
 
 @pytest.mark.parametrize("peers", [(), (4,), (2, 4), (2, 4, 5)], ids=str)
 async def test_another_difference_gets_a_note(cluster, peers):
-    report, notes = await restored(cluster, peers=addresses(*peers))
+    report, notes = await restore_n1(cluster, peers=addresses(*peers))
     assert report.adopted
-    assert LINE in notes
+    assert CURRENT_PEERS_LINE in notes
 
 
 async def test_a_second_restore_does_not_advise_dropping_the_nodes_that_have_yet_to_join(cluster):
-    await restored(cluster, peers=addresses(4, 5))
-    report, notes = await restored(cluster, peers=addresses(4, 5), again=True)
+    await restore_n1(cluster, peers=addresses(4, 5))
+    report, notes = await restore_n1(cluster, peers=addresses(4, 5), again=True)
     assert report.adopted
     assert not notes
 
@@ -110,7 +120,8 @@ async def test_a_second_restore_does_not_advise_dropping_the_nodes_that_have_yet
 async def test_a_trial_or_a_new_site_ignores_the_members(cluster, tmp_path, option):
     values = {"to": str(tmp_path / "trial"), "as_new_cluster": True, "node_id": "m1", "address": "m1:7878"}
     change = {option: values[option]}
-    report, notes = await restored(cluster, serving(cluster), peers=addresses(2, 3), **change)
+
+    report, notes = await restore_n1(cluster, serving(cluster), peers=addresses(2, 3), **change)
     assert report.adopted
     assert not notes
 
@@ -118,31 +129,42 @@ async def test_a_trial_or_a_new_site_ignores_the_members(cluster, tmp_path, opti
 async def test_an_address_in_peers_wins(cluster):
     peers = addresses(5) | {"n4": "moved:7878"}
     with pytest.raises(InUse):
-        await restored(cluster, serving(cluster, "moved:7878"), peers=peers)
-    report, _ = await restored(cluster, serving(cluster), peers=peers)
+        await restore_n1(cluster, serving(cluster, "moved:7878"), peers=peers)
+
+    report, _ = await restore_n1(cluster, serving(cluster), peers=peers)
     assert report.silent == ("n4", "n5")
 
 
-@pytest.mark.parametrize("reply", [{"serves": False}, {"cluster_id": b"other"}, {"serves": "invalid"}])
+@pytest.mark.parametrize(
+    "reply",
+    [
+        pytest.param({"serves": False}, id="not serving"),
+        pytest.param({"cluster_id": b"other"}, id="another cluster"),
+        pytest.param({"serves": "invalid"}, id="invalid reply"),
+    ],
+)
 async def test_an_unlisted_member_blocks_only_if_it_serves_this_cluster(cluster, reply):
-    report, _ = await restored(cluster, serving(cluster, **reply))
+    report, _ = await restore_n1(cluster, serving(cluster, **reply))
     assert report.adopted
 
 
 async def test_a_fenced_timeline_does_not_hide_the_members(cluster, tmp_path):
-    await restored(cluster, to=str(tmp_path / "trial"))
+    # A trial restore has archived a newer timeline, which was then fenced.
+    await restore_n1(cluster, to=str(tmp_path / "trial"))
     trial = Cluster.restored(cluster, str(tmp_path / "trial"), {})
     trial.write_special(Ended(cluster.manifest.history.timeline, "fenced"))
     trial.seal()
     trial.log.close()
+
     with pytest.raises(InUse, match="n4 at h4:7878"):
-        await restored(cluster, serving(cluster))
+        await restore_n1(cluster, serving(cluster))
 
 
 @pytest.mark.parametrize("offset", [20, SEGMENT_HEADER_BYTES + 10, SEGMENT_HEADER_BYTES + 100])
 async def test_an_unreadable_membership_gets_a_note(cluster, offset):
     flip(max(Path(cluster.paths.wal).glob("*.wal")), offset)
-    report, notes = await restored(cluster, peers=addresses(2, 3))
+
+    report, notes = await restore_n1(cluster, peers=addresses(2, 3))
     assert report.adopted
     assert cluster.paths.wal in notes
 
@@ -156,13 +178,17 @@ async def test_init_cluster_follows_the_same_rules(cluster, new_timeline):
         return await init_cluster(make_env(peers=network), request)
 
     if not new_timeline:
+        # Leave only the snapshot, as in an unpacked backup.
         cluster.snapshot()
         shutil.rmtree(cluster.paths.raft)
+
     with pytest.raises(InUse, match="n4 at h4:7878"):
         await init({}, serving(cluster))
+
     with pytest.raises(InUse) as refused:
         await init(addresses(2, 3))
-    assert LINE in refused.value.remedy
+    assert CURRENT_PEERS_LINE in refused.value.remedy
+
     report = await init(addresses(2, 4))
     assert report.adopted
-    assert LINE in report.notes[0]
+    assert CURRENT_PEERS_LINE in report.notes[0]

@@ -1,4 +1,11 @@
-"""A repeated restore changes nothing. A restore by `restore_if_missing` is no part of such a repetition."""
+"""An operator's or an automatic restore may return a directory to the state from which its last run began.
+
+Repeating a restore normally changes nothing. But the earlier restore by `restore_if_missing` must not make
+the new one count as a repetition.
+
+`World` simulates machines that run an embedded store one after another, all protected by one bucket. A
+machine without data restores from the bucket when it opens the store.
+"""
 
 from random import Random
 
@@ -12,7 +19,7 @@ from tests.sim.loop import SimLoop
 pytestmark = pytest.mark.integration
 
 
-async def run(world, machine):
+async def run_once(world, machine):
     """Open the store, write and close it. Returns the rows that it had at first."""
     instance = world.start(machine)
     assert await world.open(instance)
@@ -23,14 +30,18 @@ async def run(world, machine):
 
 
 def check_undoing_the_second_run(undo):
+    """Run the store on two machines in turn, call `undo`, and assert that the second run's write is gone."""
+
     async def main():
         world = World(loop, Random(0))
         first, second, _ = world.machines
-        await run(world, first)
+        await run_once(world, first)
         before = world.bucket.latest()
-        await run(world, second)
+
+        await run_once(world, second)
         undo(world, second, before)
-        assert await run(world, second) == before.rows
+
+        assert await run_once(world, second) == before.rows
 
     with SimLoop() as loop:
         loop.run(main())
@@ -46,6 +57,8 @@ def test_an_operator_restores_the_state_from_which_a_run_began():
 
 
 def test_a_retired_directory_is_replaced_by_the_state_from_which_it_began():
+    """The operator retires the second run's timeline, so that the next start restores without it."""
+
     def undo(world, machine, before):
         world.retire([world.bucket.latest().timeline])
 

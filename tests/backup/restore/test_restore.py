@@ -1,5 +1,13 @@
-"""Recovery against the truth: random histories and targets give exactly the rows of that moment, or a
-refusal."""
+"""A restore gives exactly the rows that the cluster had at the recovery target, or is refused.
+
+A `Cluster` (tests/support/histories.py) writes a log without a running node, archives it at each `seal()`,
+and knows the expected rows at each index (`rows_at`). Its writes return a frame, with `last` (its last index)
+and `time_ns`. The number passed to `Cluster.fresh` is a random seed.
+
+From restoring.py: `request(target, cluster, to)` builds the options of a restore into `to`, or in place
+without it, `recover` restores and returns the rows, and `own` names a cluster's timeline. In a plan,
+`path.cut` is the last entry to restore.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +26,12 @@ from neumann.backup.archive.targets import Target, parse_target
 from neumann.backup.data_directory.adopt import INDEX_JUMP, INDEX_JUMP_PER_SECOND
 from neumann.backup.replay import replay
 from neumann.backup.restorable.survey import survey
+from neumann.backup.restore.destination import RestorePlan
 from neumann.cli.restore_summary import plan_json, summarize
 from neumann.cli.restore_text import plan_lines
 from neumann.env.disk import RealDisk
 from neumann.errors import (
+    ArchiveGap,
     BadInput,
     BeyondArchive,
     Corrupt,
@@ -46,7 +56,21 @@ from tests.support.histories import (
     rows_in,
     segment_files,
 )
-from tests.support.restores import plan_restore, restore
+from tests.support.restores import RestoreOptions, plan_restore, restore
+
+LATEST = parse_target(until="latest")
+
+
+def dry_run(options: RestoreOptions) -> RestorePlan:
+    """Plan a restore without executing it."""
+    return plan_restore(make_env(DISK), options)
+
+
+def cluster_with_one_archived_put(tmp_path: Path, seed: int) -> Cluster:
+    cluster = Cluster.fresh(DISK, str(tmp_path), seed)
+    cluster.put("a", 1)
+    cluster.seal()
+    return cluster
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -57,6 +81,7 @@ def test_random_targets_restore_exactly_what_was(tmp_path: Path, seed: int) -> N
     cluster.work(60, backup)
     cluster.seal()
     end = cluster.archived_end
+
     rng = random.Random(seed)
     for number in range(8):
         to = f"{tmp_path}/r{number}"
@@ -65,12 +90,14 @@ def test_random_targets_restore_exactly_what_was(tmp_path: Path, seed: int) -> N
             expected = cluster.rows_at(index)
             target = parse_target(until_index=index)
         else:
+            # A random time, or exactly that of a frame.
             time_ns = rng.randint(T0 + 1, end.time_ns)
             exclusive = rng.random() < 0.3
             if rng.random() < 0.5:
                 time_ns = rng.choice(cluster.frames).time_ns
             expected = cluster.rows_at(cluster.index_at(time_ns - exclusive))
             target = by_time(time_ns, exclusive)
+
         assert recover(target, cluster, to) == expected, target
 
 
@@ -80,6 +107,8 @@ def test_random_targets_across_restores(tmp_path: Path, seed: int) -> None:
     """Restores of restores into one archive. A later target follows the ancestors across forks and jumps."""
     rng = random.Random(seed)
     cluster = Cluster.fresh(DISK, str(tmp_path), seed)
+
+    # Three times: write, restore to a random entry, and continue on the new timeline.
     for generation in range(3):
         cluster.work(25)
         cluster.seal()
@@ -91,6 +120,8 @@ def test_random_targets_across_restores(tmp_path: Path, seed: int) -> None:
         cluster = Cluster.restored(cluster, to, rows)
     cluster.work(25)
     cluster.seal()
+
+    # Restore the last timeline to its own and inherited entries, by index and by time in turn.
     for number in range(8):
         frame = rng.choice(cluster.frames)
         index = rng.randint(frame.first, frame.last)
@@ -109,8 +140,10 @@ def test_in_place_restore_sets_the_old_state_aside_and_is_repeated_harmlessly(tm
     reached = cluster.put("last", 2)
     cluster.put("mistake", 3)
     cluster.seal()
-    wanted = request(by_time(reached.time_ns), cluster)
-    report = run_restore(wanted)
+    options = request(by_time(reached.time_ns), cluster)
+
+    report = run_restore(options)
+
     assert not report.already
     assert report.adopted is not None
     assert report.adopted.aside_id
@@ -118,13 +151,17 @@ def test_in_place_restore_sets_the_old_state_aside_and_is_repeated_harmlessly(tm
     assert {key for _, key in rows} == {"kept", "last"}
     old = Path(cluster.root, "aside", report.adopted.aside_id)
     assert sorted(path.name for path in old.iterdir()) == ["raft", "store"]
+
+    # The new timeline has one voter, and continues at a higher term and a much higher index.
     base = load_newest(DISK, Paths(cluster.root).store)
     assert base is not None
     assert base.configuration.voters == ("n1",)
     assert base.point.term > cluster.term
     assert base.point.index >= reached.last + 10**9
     assert base.history.records[-1].fork_index == reached.last
-    again = run_restore(wanted)
+
+    # The same restore again changes nothing.
+    again = run_restore(options)
     assert again.already
     assert again.restored == report.restored
     assert len(list(Path(cluster.root, "aside").iterdir())) == 1
@@ -136,8 +173,10 @@ def test_dry_run_needs_no_data_directory_and_changes_nothing(tmp_path: Path) -> 
     left_out = cluster.put("b", 2)
     cluster.seal()
     before = sorted(str(path) for path in tmp_path.rglob("*"))
-    wanted = request(by_time(left_out.time_ns, exclusive=True), cluster, f"{tmp_path}/nowhere/at/all")
-    plan = plan_restore(make_env(DISK), wanted)
+
+    options = request(by_time(left_out.time_ns, exclusive=True), cluster, f"{tmp_path}/nowhere/at/all")
+    plan = dry_run(options)
+
     summary = plan_json(summarize(plan))
     assert summary["taken"] == {
         "index": reached.last,
@@ -154,36 +193,41 @@ def test_a_cut_inside_a_frame_is_reported(tmp_path: Path) -> None:
     cluster = Cluster.fresh(DISK, str(tmp_path), 3)
     frame = cluster.data(5)
     cluster.seal()
-    plan = plan_restore(make_env(DISK), request(parse_target(until_index=frame.first + 2), cluster))
+
+    plan = dry_run(request(parse_target(until_index=frame.first + 2), cluster))
+
     assert plan_json(summarize(plan))["cut"]["inside_frame"] is True
     assert any("inside of one frame" in line for line in plan_lines(summarize(plan)))
 
 
 def test_targets_outside_the_archive_print_what_is_recoverable_and_it_is_true(tmp_path: Path) -> None:
-    cluster = Cluster.fresh(DISK, str(tmp_path), 4)
-    cluster.put("a", 1)
-    cluster.seal()
+    # The archive keeps a backup, and only the log after it.
+    cluster = cluster_with_one_archived_put(tmp_path, seed=4)
     backup = f"{cluster.archive}-snapshots"
     cluster.snapshot(backup)
     for path in Path(cluster.archive).glob("*"):
         path.unlink()
     first = cluster.put("b", 1)
     end = cluster.seal()
+
+    # A target after the window and one before it get the same remedy.
     with pytest.raises(BeyondArchive) as after:
-        plan_restore(make_env(DISK), request(by_time(end.time_ns + 1), cluster, f"{tmp_path}/x"))
+        dry_run(request(by_time(end.time_ns + 1), cluster, f"{tmp_path}/x"))
     with pytest.raises(BeyondArchive) as before:
-        plan_restore(make_env(DISK), request(by_time(T0), cluster, f"{tmp_path}/x"))
-    assert after.value.exit_code == 3
+        dry_run(request(by_time(T0), cluster, f"{tmp_path}/x"))
+    assert after.value.exit_code == BeyondArchive.exit_code
     begin, _, stop = after.value.remedy.removeprefix("recoverable: ").partition(" .. ")
     assert before.value.remedy == after.value.remedy
+
+    # Both printed times can be restored.
     for text in (begin, stop.partition(" ")[0]):
-        plan = plan_restore(make_env(DISK), request(parse_target(until=text), cluster, f"{tmp_path}/x"))
+        plan = dry_run(request(parse_target(until=text), cluster, f"{tmp_path}/x"))
         assert plan.path.cut.index <= end.last
+
+    # The window ends with the last archived entry.
     with pytest.raises(BeyondArchive):
-        plan_restore(
-            make_env(DISK), request(parse_target(until_index=end.last + 1), cluster, f"{tmp_path}/x")
-        )
-    latest = plan_restore(make_env(DISK), request(parse_target(until="latest"), cluster, f"{tmp_path}/x"))
+        dry_run(request(parse_target(until_index=end.last + 1), cluster, f"{tmp_path}/x"))
+    latest = dry_run(request(LATEST, cluster, f"{tmp_path}/x"))
     assert latest.path.cut.index == end.last > first.last
 
 
@@ -194,22 +238,28 @@ def test_every_window_that_is_printed_is_accepted(tmp_path: Path, seed: int) -> 
     DISK.make_dirs(backup)
     cluster.work(80, backup)
     cluster.seal()
+
     rng = random.Random(seed)
+    # Two lost segments may split the log into several windows.
     for path in rng.sample(segment_files(cluster.archive), 2):
         path.unlink()
+
     (windows,) = survey(DISK, Source(cluster.archive, backup)).recoverable.values()
     assert windows
     for window in windows:
         for index in {window.first_index, window.last_index}:
-            wanted = request(parse_target(until_index=index), cluster, f"{tmp_path}/x")
-            assert plan_restore(make_env(DISK), wanted).path.cut.index == index
+            options = request(parse_target(until_index=index), cluster, f"{tmp_path}/x")
+            assert dry_run(options).path.cut.index == index
+
+        # A window is printed as "TIME .. TIME (index ...)".
         begin, _, end = str(window).partition(" (")[0].partition(" .. ")
         for text in {begin, end} - {"the beginning"}:
-            plan_restore(make_env(DISK), request(parse_target(until=text), cluster, f"{tmp_path}/x"))
+            dry_run(request(parse_target(until=text), cluster, f"{tmp_path}/x"))
+
+        beyond = request(parse_target(until_index=window.last_index + 1), cluster, f"{tmp_path}/x")
         with pytest.raises(NeumannError) as refused:
-            wanted = request(parse_target(until_index=window.last_index + 1), cluster, f"{tmp_path}/x")
-            plan_restore(make_env(DISK), wanted)
-        assert refused.value.exit_code in (3, 4)
+            dry_run(beyond)
+        assert refused.value.exit_code in (BeyondArchive.exit_code, ArchiveGap.exit_code)
 
 
 def test_a_snapshot_alone_is_a_window_of_one_point(tmp_path: Path) -> None:
@@ -218,11 +268,13 @@ def test_a_snapshot_alone_is_a_window_of_one_point(tmp_path: Path) -> None:
     manifest = cluster.snapshot(f"{cluster.archive}-snapshots")
     for path in segment_files(cluster.archive):
         path.unlink()
+
     with pytest.raises(BeyondArchive) as refused:
-        plan_restore(make_env(DISK), request(by_time(manifest.time_ns + 1), cluster, f"{tmp_path}/x"))
+        dry_run(request(by_time(manifest.time_ns + 1), cluster, f"{tmp_path}/x"))
+
     begin, _, end = refused.value.remedy.removeprefix("recoverable: ").partition(" (")[0].partition(" .. ")
     assert begin == end
-    plan = plan_restore(make_env(DISK), request(parse_target(until=begin), cluster, f"{tmp_path}/x"))
+    plan = dry_run(request(parse_target(until=begin), cluster, f"{tmp_path}/x"))
     assert plan.path.cut.index == manifest.point.index
 
 
@@ -233,96 +285,104 @@ def test_restore_points_by_name(tmp_path: Path) -> None:
     cluster.put("a", 2)
     cluster.seal("twice")
     cluster.seal("twice")
+
     rows = recover(parse_target(until_name="before-upgrade"), cluster, f"{tmp_path}/r")
-    assert rows["t", "a"][1] == 1
+    _, revision = rows["t", "a"]
+    assert revision == 1
+
     with pytest.raises(BeyondArchive, match="before-upgrade, twice"):
-        plan_restore(make_env(DISK), request(parse_target(until_name="nope"), cluster))
+        dry_run(request(parse_target(until_name="nope"), cluster))
     with pytest.raises(BadInput) as refused:
-        plan_restore(make_env(DISK), request(parse_target(until_name="twice"), cluster))
+        dry_run(request(parse_target(until_name="twice"), cluster))
     assert len(refused.value.detail["indexes"]) == 2
 
 
 def test_an_index_that_no_entry_has(tmp_path: Path) -> None:
-    cluster = Cluster.fresh(DISK, str(tmp_path), 7)
-    cluster.put("a", 1)
-    cluster.seal()
+    """A restore skips the indexes between the restored entry and the base of the new timeline."""
+    cluster = cluster_with_one_archived_put(tmp_path, seed=7)
     rows = recover(parse_target(until_index=1), cluster, f"{tmp_path}/r")
     child = Cluster.restored(cluster, f"{tmp_path}/r", rows)
     child.put("b", 1)
     child.seal()
+
     with pytest.raises(BadInput, match="name the same rows"):
-        plan_restore(make_env(DISK), request(parse_target(until_index=1000), cluster, f"{tmp_path}/x"))
+        dry_run(request(parse_target(until_index=1000), cluster, f"{tmp_path}/x"))
     base = child.manifest.point.index
     assert recover(parse_target(until_index=base), cluster, f"{tmp_path}/y") == rows
 
 
 def test_a_living_cluster_and_a_locked_directory_are_refused(tmp_path: Path) -> None:
-    cluster = Cluster.fresh(DISK, str(tmp_path), 8)
-    cluster.put("a", 1)
-    cluster.seal()
+    cluster = cluster_with_one_archived_put(tmp_path, seed=8)
     alive = {"cluster_id": cluster.manifest.history.cluster_id, "serves": True}
-    wanted = request(parse_target(until="latest"), cluster, peers={"n2": "h2:7878", "n3": "h3:7878"})
+    options = request(LATEST, cluster, peers={"n2": "h2:7878", "n3": "h3:7878"})
     before = rows_in(DISK, cluster.root)
-    for name, address in wanted.destination.peers.items():
+
+    # Either peer still serves the cluster.
+    for name, address in options.destination.peers.items():
         with pytest.raises(InUse, match=f"{name} at {address}"):
-            run_restore(wanted, Peers({address: alive}))
+            run_restore(options, Peers({address: alive}))
+
+    # Another process holds the data directory's lock.
     lock = DISK.lock(Paths(cluster.root).lock)
     with pytest.raises(InUse):
-        run_restore(wanted)
+        run_restore(options)
     lock.release()
     assert rows_in(DISK, cluster.root) == before
-    run_restore(
-        wanted, Peers({"h2:7878": {**alive, "serves": False}, "h3:7878": {**alive, "cluster_id": b"x" * 16}})
-    )
+
+    # A peer that does not serve, or that serves another cluster, is no obstacle.
+    harmless = {"h2:7878": {**alive, "serves": False}, "h3:7878": {**alive, "cluster_id": b"x" * 16}}
+    run_restore(options, Peers(harmless))
 
 
 def test_a_restored_node_can_lead_whatever_vote_it_had(tmp_path: Path) -> None:
-    """With the floor of the old log it would never campaign."""
-    cluster = Cluster.fresh(DISK, str(tmp_path), 8)
-    cluster.put("a", 1)
-    cluster.seal()
+    """A node does not campaign until its log reaches the floor in its vote file, so the old floor must go."""
+    cluster = cluster_with_one_archived_put(tmp_path, seed=8)
     old = Vote(term=40, voted_for="n2", floor_term=7, floor_index=99)
     TwoSlotFile(DISK, cluster.paths.vote, encode_vote_slot, decode_vote).create(old)
-    run_restore(request(parse_target(until="latest"), cluster))
+
+    run_restore(request(LATEST, cluster))
+
     _, vote = decode_vote(Path(cluster.paths.vote).read_bytes(), "vote")
     assert (vote.floor_term, vote.floor_index) == (0, 0)
     assert vote.voted_for in ("", "n1")
 
 
 def test_a_listing_that_fails_is_no_empty_archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With a snapshot, an empty archive is a restore of the snapshot alone."""
+    """If the error were taken for an empty archive, the restore would succeed with the snapshot alone."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 8)
     cluster.put("a", 1)
     cluster.snapshot(f"{cluster.archive}-snapshots")
     cluster.put("b", 1)
     cluster.seal()
-    listed = RealDisk.list
 
-    def fails(disk: RealDisk, path: str) -> list[str]:
+    real_list = RealDisk.list
+
+    def failing_list(disk: RealDisk, path: str) -> list[str]:
         if path == cluster.archive:
             raise OSError(errno.EIO, "Input/output error", path)
-        return listed(disk, path)
+        return real_list(disk, path)
 
-    wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/r")
-    monkeypatch.setattr(RealDisk, "list", fails)
+    options = request(LATEST, cluster, f"{tmp_path}/r")
+    monkeypatch.setattr(RealDisk, "list", failing_list)
+
     with pytest.raises(OSError) as refused:
-        plan_restore(make_env(DISK), wanted)
+        dry_run(options)
     assert refused.value.errno == errno.EIO
+
     monkeypatch.undo()
-    assert plan_restore(make_env(DISK), wanted).path.parts
+    assert dry_run(options).path.parts
 
 
 def test_a_new_timeline_is_above_all_that_clients_may_have_seen(tmp_path: Path) -> None:
-    """More indexes stay unused if the restored entry is older, and the archive may have later terms behind
-    the cut."""
-    cluster = Cluster.fresh(DISK, str(tmp_path), 8)
-    cluster.put("a", 1)
-    cluster.seal()
+    """The older the restored entry, the more indexes are skipped. Terms after the cut count too."""
+    cluster = cluster_with_one_archived_put(tmp_path, seed=8)
     cluster.term = 33
     cluster.put("b", 1)
     cluster.seal()
     first = cluster.frames[0]
+
     run_restore(request(parse_target(until_index=first.last), cluster, f"{tmp_path}/r"))
+
     base = load_newest(DISK, f"{tmp_path}/r/store")
     assert base is not None
     assert base.point.term > 33
@@ -332,10 +392,10 @@ def test_a_new_timeline_is_above_all_that_clients_may_have_seen(tmp_path: Path) 
 
 
 def test_as_new_cluster_shares_nothing_with_the_old(tmp_path: Path) -> None:
-    cluster = Cluster.fresh(DISK, str(tmp_path), 9)
-    cluster.put("a", 1)
-    cluster.seal()
-    run_restore(request(parse_target(until="latest"), cluster, f"{tmp_path}/r", as_new_cluster=True))
+    cluster = cluster_with_one_archived_put(tmp_path, seed=9)
+
+    run_restore(request(LATEST, cluster, f"{tmp_path}/r", as_new_cluster=True))
+
     base = load_newest(DISK, f"{tmp_path}/r/store")
     assert base is not None
     assert base.history.cluster_id != cluster.manifest.history.cluster_id
@@ -345,13 +405,12 @@ def test_as_new_cluster_shares_nothing_with_the_old(tmp_path: Path) -> None:
 
 
 def test_to_refuses_a_directory_that_holds_something(tmp_path: Path) -> None:
-    cluster = Cluster.fresh(DISK, str(tmp_path), 10)
-    cluster.put("a", 1)
-    cluster.seal()
+    cluster = cluster_with_one_archived_put(tmp_path, seed=10)
     Path(tmp_path, "r").mkdir()
     Path(tmp_path, "r", "mine").write_text("")
+
     with pytest.raises(RefusedByState):
-        run_restore(request(parse_target(until="latest"), cluster, f"{tmp_path}/r"))
+        run_restore(request(LATEST, cluster, f"{tmp_path}/r"))
 
 
 @pytest.mark.parametrize(
@@ -369,29 +428,31 @@ def test_every_refusal_is_an_error_of_the_product(
     cluster = Cluster.fresh(DISK, str(tmp_path), 12)
 
     with pytest.raises(error) as refused:
-        plan_restore(make_env(DISK), request(target, cluster, f"{tmp_path}/r"))
+        dry_run(request(target, cluster, f"{tmp_path}/r"))
 
     assert str(refused.value)
 
 
 def test_start_paused_takes_no_writes_until_resumed(tmp_path: Path) -> None:
-    cluster = Cluster.fresh(DISK, str(tmp_path), 13)
-    cluster.put("a", 1)
-    cluster.seal()
-    wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/r", start_paused=True)
-    run_restore(wanted)
+    cluster = cluster_with_one_archived_put(tmp_path, seed=13)
+    options = request(LATEST, cluster, f"{tmp_path}/r", start_paused=True)
+    run_restore(options)
+
     base = load_newest(DISK, Paths(f"{tmp_path}/r").store)
     assert base is not None
     assert base.pause is not None
     assert base.pause.owner == "wal-replay"
+
+    # The restored cluster resumes and writes, and a restore of its log has that write.
     child = Cluster.restored(cluster, f"{tmp_path}/r", rows_in(DISK, f"{tmp_path}/r"))
     child.resume()
     child.put("b", 2)
     child.seal()
-    assert recover(parse_target(until="latest"), child, f"{tmp_path}/again") == child.rows
+    assert recover(LATEST, child, f"{tmp_path}/again") == child.rows
 
 
 def test_the_tail_of_a_stopped_node_is_taken_only_on_request(tmp_path: Path) -> None:
+    """The tail is the part of a node's log that is not archived. `include_tail` adds it to a restore."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 14)
     cluster.put("a", 1)
     archived = cluster.seal()
@@ -399,20 +460,25 @@ def test_the_tail_of_a_stopped_node_is_taken_only_on_request(tmp_path: Path) -> 
     cluster.write_special(Marker(seal=True))  # sealed, and not archived
     last = cluster.put("c", 3)  # in the open segment
     cluster.log.close()
+
     with pytest.raises(BeyondArchive):
-        plan_restore(make_env(DISK), request(parse_target(until_index=last.last), cluster, f"{tmp_path}/r"))
+        dry_run(request(parse_target(until_index=last.last), cluster, f"{tmp_path}/r"))
+
+    # The tail can be named by the data directory or by the log's directory.
     for number, tail in enumerate((cluster.root, cluster.paths.wal)):
         to = f"{tmp_path}/r{number}"
-        wanted = request(parse_target(until="latest"), cluster, to, include_tail=tail)
-        plan = plan_restore(make_env(DISK), wanted)
+        options = request(LATEST, cluster, to, include_tail=tail)
+        plan = dry_run(options)
         assert plan.path.cut.index == last.last
         assert f"entries {archived.last + 1}..{last.last} are from {cluster.paths.wal}" in plan.notes[-1]
-        run_restore(wanted)
+        run_restore(options)
         assert rows_in(DISK, to) == cluster.rows
+
+    # A target within the archive gets no warning about the tail.
     early = request(
         parse_target(until_index=archived.last), cluster, f"{tmp_path}/e", include_tail=cluster.root
     )
-    assert not any("never have been" in note for note in plan_restore(make_env(DISK), early).notes)
+    assert not any("never have been" in note for note in dry_run(early).notes)
 
 
 def test_a_torn_tail_is_named_and_what_is_before_it_can_be_reached(tmp_path: Path) -> None:
@@ -421,17 +487,21 @@ def test_a_torn_tail_is_named_and_what_is_before_it_can_be_reached(tmp_path: Pat
     good = cluster.put("a", 1)
     torn = cluster.put("b", 2)
     cluster.log.close()
+
+    # Flip a bit in the last put of the open segment.
     open_segment = segment_files(cluster.paths.wal)[-1]
     data = bytearray(open_segment.read_bytes())
     position = data.rindex(b"t", 0, len(bytes(data).rstrip(bytes(1))))
     data[position] ^= 1
     open_segment.write_bytes(data)
-    latest = request(parse_target(until="latest"), cluster, f"{tmp_path}/r", include_tail=cluster.root)
+
+    latest = request(LATEST, cluster, f"{tmp_path}/r", include_tail=cluster.root)
     with pytest.raises(Corrupt, match=f"index {torn.last}") as refused:
-        plan_restore(make_env(DISK), latest)
+        dry_run(latest)
     assert f"--until-index {good.last}" in refused.value.remedy
-    wanted = parse_target(until_index=good.last)
-    rows = recover(wanted, cluster, f"{tmp_path}/r", include_tail=cluster.root)
+
+    options = parse_target(until_index=good.last)
+    rows = recover(options, cluster, f"{tmp_path}/r", include_tail=cluster.root)
     assert rows == cluster.rows_at(good.last)
 
 
@@ -442,12 +512,15 @@ def test_a_delta_restore_copies_only_what_is_missing_or_corrupt(tmp_path: Path) 
     manifest = cluster.snapshot(backup)
     cluster.put("b", 2)
     cluster.seal()
-    shutil.rmtree(cluster.paths.snapshots)  # so that the snapshot of the repository is chosen
+
+    # The node keeps its table file but no snapshot, so that the snapshot of the repository is chosen.
+    shutil.rmtree(cluster.paths.snapshots)
     (name,) = (names.table_name(ref.digest) for ref in manifest.tables)
     store = Path(cluster.paths.store)
     for manifest_file in store.glob("*.manifest"):
         manifest_file.unlink()
-    copies = {}
+
+    copied_bytes = {}
     for case in ("intact", "intact, not asked for", "corrupt", "missing"):
         root = tmp_path / case
         shutil.copytree(cluster.root, root)
@@ -457,38 +530,39 @@ def test_a_delta_restore_copies_only_what_is_missing_or_corrupt(tmp_path: Path) 
             (root / "store" / name).write_bytes(data)
         elif case == "missing":
             (root / "store" / name).unlink()
-        wanted = request(parse_target(until="latest"), cluster, delta="not" not in case).replace(
-            data_dir=str(root)
-        )
-        copies[case] = run_restore(wanted).copied_bytes
+
+        is_delta = case != "intact, not asked for"
+        options = request(LATEST, cluster, delta=is_delta).replace(data_dir=str(root))
+        copied_bytes[case] = run_restore(options).copied_bytes
         assert rows_in(DISK, str(root)) == cluster.rows
+
     size = (Path(backup, manifest.snapshot_id) / name).stat().st_size
-    assert copies == {"intact": 0, "intact, not asked for": size, "corrupt": size, "missing": size}
+    assert copied_bytes == {"intact": 0, "intact, not asked for": size, "corrupt": size, "missing": size}
 
 
 @pytest.mark.integration
 def test_a_long_replay_holds_few_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Bug: each flush of a replay left two files open, its own and the table's. After some hundred flushes,
-    it had too many open files."""
+    """Bug: each flush of a replay left two files open, so some hundred flushes exhausted the descriptors."""
     monkeypatch.setattr(replay, "FLUSH_ROWS", 3)
     monkeypatch.setattr(replay, "FLUSHED_TABLES_MAX", 4)
-    monkeypatch.setattr("neumann.env.helpers.useful_count", lambda _: 1)  # each has a socket
+    monkeypatch.setattr("neumann.env.helpers.useful_count", lambda _: 1)  # Each helper process has a socket.
     cluster = Cluster.fresh(DISK, str(tmp_path), 17)
     cluster.work(120)
     cluster.seal()
-    opened: list[int] = []
-    wanted = request(parse_target(until="latest"), cluster, f"{tmp_path}/r")
+    options = request(LATEST, cluster, f"{tmp_path}/r")
     env = make_env(DISK)
+
+    # Count the additional open files at each report of progress.
+    opened: list[int] = []
     before = len(os.listdir("/proc/self/fd"))
-    asyncio.run(
-        restore(
-            env,
-            plan_restore(env, wanted),
-            lambda *_: opened.append(len(os.listdir("/proc/self/fd")) - before),
-        )
-    )
+
+    def count_open_files(*_: int) -> None:
+        opened.append(len(os.listdir("/proc/self/fd")) - before)
+
+    asyncio.run(restore(env, plan_restore(env, options), count_open_files))
+
     assert rows_in(DISK, f"{tmp_path}/r") == cluster.rows
     tables = list(Path(tmp_path, "r/store").glob("*.table"))
-    assert max(opened) <= len(tables) + 4 + 8, "more files than tables were open"
+    assert max(opened) <= len(tables) + replay.FLUSHED_TABLES_MAX + 8, "more files than tables were open"
     gc.collect()
     assert len(os.listdir("/proc/self/fd")) <= before

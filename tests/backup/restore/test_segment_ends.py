@@ -1,4 +1,10 @@
-"""An automatic restore from a copy leaves the record of segments that the copy's source had."""
+"""An automatic restore from a copy of a repository records where its segments end, as the original had.
+
+A running node probes its repository, and caches the end of each log file in a record (`ProbeCache`, stored as
+records/log/seals-*). A copy lacks that record. The probe's `uses_parent` says whether a timeline without a
+backup of its own can be restored through the files of its ancestors. The fixture `location` is an empty
+repository on each backend.
+"""
 
 import errno
 import os
@@ -27,12 +33,14 @@ SEGMENTS = 18
 
 @pytest.fixture
 def source(tmp_path):
-    write_aged(root := tmp_path / "source", SEGMENTS + 1, SEGMENTS)
+    """A repository with a backup after SEGMENTS segments, one more segment and a part, but no such record."""
+    root = tmp_path / "source"
+    write_aged(root, SEGMENTS + 1, per_backup=SEGMENTS)
     add_part(root)
     return root
 
 
-def start(directory, location, key_file=""):
+def restore_automatically(directory, location, key_file=""):
     """Restore as `restore_if_missing` does, and return the new history."""
     backup = BackupConfig(protect=str(location), encryption_key_file=key_file)
     with opened(str(location), key_file) as (env, _):
@@ -44,43 +52,58 @@ def start(directory, location, key_file=""):
 def test_the_node_confirms_the_log_of_a_copy(source, location, tmp_path, monkeypatch, is_encrypted):
     key_file = ""
     if is_encrypted:
-        create_key_file(key_file := str(tmp_path / "key"))
+        key_file = str(tmp_path / "key")
+        create_key_file(key_file)
     with opened(str(source)) as (_, original), opened(location, key_file) as (_, target):
         copy(original, target, lambda: 0)
-    history = start(tmp_path / "data", location, key_file)
+
+    history = restore_automatically(tmp_path / "data", location, key_file)
     parent = history.prefix(1)
     with opened(location, key_file) as (_, repository):
         ensure_history(repository.backend, history, is_new=True)
+
+        # The restore has recorded what a probe without a cache finds.
         recorded = ProbeCache.read(repository, parent.timeline).ends
         assert recorded == probe.probe(repository, parent, NO_END, probe.Findings(), {}).cache.ends
+
+        # So a probe that may not read all segments still confirms the parent's log.
         monkeypatch.setattr(probe, "_NEW_SEGMENTS_MAX", SEGMENTS - 1)
         assert probe.probe(repository, history, history.base.index, None, {}).uses_parent
+
+        # It notices if a segment disappears.
         repository.remove(f"wal/{min(recorded)}")
         assert not probe.probe(repository, history, history.base.index, None, {}).uses_parent
 
 
 def test_an_ordinary_start_reads_the_record_once_and_does_not_write_it(source, tmp_path, monkeypatch):
-    start(tmp_path / "first", source)
-    monkeypatch.setattr(ProbeCache, "read", read := Mock(wraps=ProbeCache.read))
-    monkeypatch.setattr(ProbeCache, "write", write := Mock())
-    start(tmp_path / "second", source)
-    assert (read.call_count, write.call_count) == (1, 0)
+    restore_automatically(tmp_path / "first", source)
+    read = Mock(wraps=ProbeCache.read)
+    write = Mock()
+    monkeypatch.setattr(ProbeCache, "read", read)
+    monkeypatch.setattr(ProbeCache, "write", write)
+
+    restore_automatically(tmp_path / "second", source)
+
+    assert read.call_count == 1
+    assert write.call_count == 0
 
 
 @pytest.mark.parametrize("has_record", [True, False])
 def test_a_start_after_a_short_run_touches_the_parents_record_only_if_it_is_missing(
     source, tmp_path, monkeypatch, has_record
 ):
-    history = start(tmp_path / "first", source)
+    history = restore_automatically(tmp_path / "first", source)
     with opened(str(source)) as (_, repository):
         ensure_history(repository.backend, history, is_new=True)
     [record] = source.glob("records/log/seals-*")
     if not has_record:
         record.unlink()
+
     with serving(source) as bucket:
         for name, value in bucket.environ.items():
             monkeypatch.setenv(name, value)
-        start(tmp_path / "second", LOCATION)
+        restore_automatically(tmp_path / "second", LOCATION)
+
     assert record.exists()
     assert not bucket.downloads[str(record.relative_to(source))]
 
@@ -94,5 +117,6 @@ def test_an_operators_restore_records_nothing(source, tmp_path):
 def test_a_read_only_repository_restores(source, tmp_path, monkeypatch):
     refusal = OSError(errno.EROFS, os.strerror(errno.EROFS))
     monkeypatch.setattr(DirectoryBackend, "write", Mock(side_effect=refusal))
-    assert start(tmp_path / "data", source).timeline.counter == 2
+
+    assert restore_automatically(tmp_path / "data", source).timeline.counter == 2
     assert not list(source.glob("records/log/seals-*"))

@@ -1,4 +1,12 @@
-"""`--wal-dir .../wal` uses the snapshots/ beside it, which never change or prevent a restore."""
+"""A restore with `--wal-dir DIR/wal` also uses its sibling `DIR/snapshots`, although no option names it.
+
+These snapshots may shorten the replay or replace lost log. They never change the result or prevent a restore.
+"It" in a test's name is that directory.
+
+In the fixture `cluster`, the keys "a", "b" and "c" are written at the indexes 1, 3 and 5, which are
+`cluster.frames[0]`, `[2]` and `[4]`. In a plan, `path.snapshot.directory` is empty if the whole log is
+replayed.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +22,7 @@ from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.notes import warnings_in
 from neumann.backup.restore.prepare import planned_restore
 from neumann.backup.restore.sibling_snapshots import sibling_of
-from neumann.errors import ArchiveGap, BeyondArchive, Corrupt
+from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, InUse
 from neumann.format import journal
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.names import Paths, table_name
@@ -36,8 +44,12 @@ def cluster(tmp_path):
 
 
 def restore(cluster, target, after_planning=lambda plan: None, progress=None):
-    """Returns the restored keys, and the plan that was executed."""
-    env, to = make_env(DISK), f"{cluster.root}-restored"
+    """Restore into a new directory. Returns the restored keys as one string, and the executed plan.
+
+    `after_planning(plan)` runs between planning and execution, so that it can damage files.
+    """
+    env = make_env(DISK)
+    to = f"{cluster.root}-restored"
     options = request(target, cluster, to).replace(wal_dir=f"{cluster.archive}/")
     with planned_restore(env, options.request, options.destination, None) as plan:
         after_planning(plan)
@@ -45,21 +57,28 @@ def restore(cluster, target, after_planning=lambda plan: None, progress=None):
     return "".join(sorted(key for _, key in rows_in(DISK, to))), report.plan
 
 
+def restored_keys(cluster, target, after_planning=lambda plan: None):
+    keys, _ = restore(cluster, target, after_planning)
+    return keys
+
+
 def test_it_replaces_log_that_has_expired(cluster, tmp_path):
     segment_files(cluster.archive)[0].unlink()
+
     keys, plan = restore(cluster, by_time(cluster.frames[2].time_ns))
+
     assert keys == "ab"
     assert f"{tmp_path}/backups/snapshots" in plan.notes[-1]
 
 
 def test_it_bridges_a_gap(cluster):
     segment_files(cluster.archive)[1].unlink()
-    assert restore(cluster, LATEST)[0] == "abc"
+    assert restored_keys(cluster, LATEST) == "abc"
 
 
 def test_it_replaces_corrupt_log(cluster):
     segment_files(cluster.archive)[1].write_bytes(b"corrupt")
-    assert restore(cluster, LATEST)[0] == "abc"
+    assert restored_keys(cluster, LATEST) == "abc"
 
 
 def test_corrupt_log_after_its_snapshots_is_still_refused(cluster):
@@ -78,6 +97,7 @@ def test_a_snapshot_in_the_data_directory_is_preferred_to_its_copy(cluster, tmp_
     shutil.copytree(tmp_path / "backups/snapshots", tmp_path / "node/raft/snapshots", symlinks=True)
     options = request(by_time(cluster.frames[4].time_ns), cluster, f"{tmp_path}/to")
     options = options.replace(wal_dir=cluster.archive, data_dir=f"{tmp_path}/node")
+
     with planned_restore(make_env(DISK), options.request, options.destination, None) as plan:
         assert plan.path.snapshot.directory.startswith(f"{tmp_path}/node/")
 
@@ -90,13 +110,14 @@ def test_the_log_replaces_snapshots_that_fail_during_the_restore(cluster, fault)
         for table in {table.resolve() for table in sibling.glob("*/*.table")}:
             table.unlink()
             if fault == "unreadable":
-                table.symlink_to(table)
+                table.symlink_to(table)  # a loop of links
             else:
                 table.write_bytes(b"corrupt")
         if fault == "removed":
             shutil.rmtree(sibling)
 
     keys, plan = restore(cluster, LATEST, damage)
+
     assert keys == "abc"
     assert not plan.path.snapshot.directory
     assert plan.notes
@@ -104,13 +125,16 @@ def test_the_log_replaces_snapshots_that_fail_during_the_restore(cluster, fault)
 
 def test_a_later_state_is_only_a_warning(cluster, tmp_path):
     segment_files(cluster.archive)[-1].unlink()
+
     keys, plan = restore(cluster, LATEST)
+
     assert keys == "ab"
     assert f"--snapshot-dir {tmp_path}/backups/snapshots" in plan.notes[-1]
 
 
 def test_a_target_before_all_snapshots_is_refused_with_their_window(cluster):
     segment_files(cluster.archive)[0].unlink()
+
     with pytest.raises(BeyondArchive) as refused:
         restore(cluster, by_time(cluster.frames[0].time_ns))
     assert "index 2 .. 6" in refused.value.remedy
@@ -132,10 +156,12 @@ def test_an_unusable_directory_is_ignored(cluster, tmp_path, kind):
     elif kind == "corrupt":
         (sibling / "99-1").mkdir(parents=True)
         (sibling / "99-1/manifest").write_text("x")
+
     keys, plan = restore(cluster, LATEST)
     assert keys == "abc"
     assert bool(plan.notes) == (kind != "missing")
 
+    # With a gap in the log, the restore is refused, and the remedy mentions snapshots.
     shutil.rmtree(plan.destination.to)
     segment_files(cluster.archive)[1].unlink()
     with pytest.raises(ArchiveGap) as refused:
@@ -149,7 +175,9 @@ def test_a_later_state_of_another_cluster_is_not_recommended(cluster, tmp_path):
     other = Cluster.fresh(DISK, f"{tmp_path}/other", 2)
     other.data(20)
     other.snapshot(str(sibling))
+
     keys, plan = restore(cluster, LATEST)
+
     assert keys == "abc"
     assert not any("--snapshot-dir" in note for note in plan.notes)
 
@@ -176,38 +204,51 @@ def wal_replay(cluster, monkeypatch, *words):
 
 
 def test_members_that_only_it_records_are_only_a_warning(cluster, tmp_path, monkeypatch, free_ports):
+    # Only a sibling snapshot records that n4 and n5 have replaced n2 and n3.
     addresses = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(5), 1)}
     members = tuple(Member(node, b"s" * 16, addresses[node], VOTER) for node in ("n1", "n4", "n5"))
     cluster.manifest = cluster.manifest._replace(configuration=Configuration(members, ("n2", "n3")))
     cluster.write_special(cluster.manifest.configuration)
-    cluster.snapshot(sibling := f"{tmp_path}/backups/snapshots")
+    sibling = f"{tmp_path}/backups/snapshots"
+    cluster.snapshot(sibling)
     segment_files(cluster.archive)[-1].unlink()
+
+    # The configuration still lists the old members.
     peers = [f"{node}={addresses[node]}" for node in ("n1", "n2", "n3")]
     config = tmp_path / "neumann.toml"
     config.write_text(f"[node]\nid = 'n1'\nadvertise = '{addresses['n1']}'\npeers = {peers}\n")
-    assert wal_replay(cluster, monkeypatch, "--config", config, "--snapshot-dir", sibling).code == 7
-    ended = wal_replay(cluster, monkeypatch, "--config", config)
-    assert ended.code == 0
+
+    # That refuses a restore which names the directory, but not one which only finds it.
+    assert (
+        wal_replay(cluster, monkeypatch, "--config", config, "--snapshot-dir", sibling).code
+        == InUse.exit_code
+    )
+    result = wal_replay(cluster, monkeypatch, "--config", config)
+    assert result.code == 0
     assert rows_in(DISK, f"{cluster.root}-restored") == cluster.rows
-    assert f"--snapshot-dir {sibling}" in ended.err
+    assert f"--snapshot-dir {sibling}" in result.err
 
 
 @pytest.mark.parametrize("ahead_s", [0, 86_400])
 def test_a_snapshot_that_differs_from_the_included_tail_is_not_used(tmp_path, monkeypatch, ahead_s):
-    """A deposed leader has other entries than its successor, at the same indexes. After a clock was ahead,
-    they even have the same times, because each frame then adds 1 ns."""
+    """A deposed leader has other entries than its successor, at the same indexes.
+
+    After a clock was ahead, they even have the same times, because each frame then adds 1 ns.
+    """
     deposed = Cluster.fresh(DISK, f"{tmp_path}/deposed", 1, archive=f"{tmp_path}/backups/wal")
     successor = Cluster.fresh(DISK, f"{tmp_path}/successor", 1)
     for node in (deposed, successor):
         node.now_ns += ahead_s * SECOND
         node.put("a", 1)
         node.seal()
+
     for key in "bcde":
         deposed.put(key, 1)
     successor.fail_over()
     successor.put("x", 1)
     successor.put("y", 1)
     successor.snapshot(f"{tmp_path}/backups/snapshots")
+
     assert wal_replay(deposed, monkeypatch, "--include-tail", deposed.root).code == 0
     assert rows_in(DISK, f"{deposed.root}-restored") == deposed.rows
 
@@ -226,6 +267,7 @@ def test_the_log_replaces_a_snapshot_that_fails_after_its_copy(cluster, fault):
             copy.write_bytes(b"corrupt")
 
     keys, plan = restore(cluster, LATEST, progress=fail)
+
     assert keys == "abcd"
     assert not plan.path.snapshot.directory
     assert plan.notes
@@ -238,11 +280,12 @@ def test_a_corrupt_snapshot_is_not_replaced_by_a_later_state(cluster, tmp_path):
         cluster.snapshot(f"{tmp_path}/backups/snapshots")
         segment_files(cluster.archive)[-1].unlink()
 
-    assert restore(cluster, LATEST, damage_and_add_a_snapshot)[0] == "abc"
+    assert restored_keys(cluster, LATEST, damage_and_add_a_snapshot) == "abc"
 
 
 @pytest.mark.parametrize("is_readable", [True, False])
 def test_it_stays_optional_after_an_interrupted_swap(cluster, tmp_path, is_readable):
+    # The journal of an interrupted swap is in the destination.
     paths = Paths(f"{cluster.root}-restored")
     Path(paths.root).mkdir()
     Path(paths.journal).write_bytes(journal.encode(journal.Journal("restore", (), ())))
@@ -252,11 +295,13 @@ def test_it_stays_optional_after_an_interrupted_swap(cluster, tmp_path, is_reada
             shutil.rmtree(tmp_path / "backups/snapshots")
 
     keys, plan = restore(cluster, LATEST, damage)
+
     assert keys == "abc"
     assert bool(plan.path.snapshot.directory) == is_readable
 
 
 def corrupt(path, fault):
+    """Apply a fault to a segment file, and return its path as a string."""
     size = path.stat().st_size
     if fault == "flipped bit":
         flip(path, size // 2)
@@ -272,19 +317,22 @@ ANY_FAULT = pytest.mark.parametrize("fault", ["flipped bit", "empty", "torn", "o
 @pytest.mark.parametrize("position", range(3))
 def test_the_plan_names_the_corrupt_segment_that_it_avoids(cluster, monkeypatch, fault, position):
     path = corrupt(segment_files(cluster.archive)[position], fault)
+
     assert path in wal_replay(cluster, monkeypatch, "--dry-run").out
-    ended = wal_replay(cluster, monkeypatch, "--quiet", "--format", "json")
-    assert ended.code == 0
-    assert path in ended.err
-    assert any(note.startswith("warning") and path in note for note in ended.json["plan"]["notes"])
+
+    result = wal_replay(cluster, monkeypatch, "--quiet", "--format", "json")
+    assert result.code == 0
+    assert path in result.err
+    assert any(note.startswith("warning") and path in note for note in result.json["plan"]["notes"])
 
 
 def test_a_read_of_the_past_names_it_too(cluster, monkeypatch):
     path = corrupt(segment_files(cluster.archive)[0], "flipped bit")
     words = ("export", "t", "--wal-dir", cluster.archive, "--until", "latest")
-    ended = run_admin(words, {}, monkeypatch)
-    assert ended.code == 0
-    assert path in ended.err
+
+    result = run_admin(words, {}, monkeypatch)
+    assert result.code == 0
+    assert path in result.err
 
 
 def test_the_warning_stays_if_the_restore_changes_its_snapshot(cluster):
@@ -295,6 +343,7 @@ def test_the_warning_stays_if_the_restore_changes_its_snapshot(cluster):
         flip(Path(plan.path.snapshot.directory, table_name(newest.digest)), 20)
 
     keys, plan = restore(cluster, LATEST, damage)
+
     [warning] = warnings_in(plan.notes)
     assert keys == "abc"
     assert plan.corrupt
@@ -303,30 +352,40 @@ def test_the_warning_stays_if_the_restore_changes_its_snapshot(cluster):
 
 def test_expired_log_is_no_reason_for_a_warning(cluster):
     segment_files(cluster.archive)[0].unlink()
-    assert not warnings_in(restore(cluster, LATEST)[1].notes)
+    _, plan = restore(cluster, LATEST)
+    assert not warnings_in(plan.notes)
 
 
 @ANY_FAULT
 def test_corruption_does_not_lead_to_a_timeline_without_log(cluster, tmp_path, monkeypatch, fault):
+    # The sibling gets the first snapshot of a second timeline, which forks at index 2 and has no log.
     root = f"{cluster.root}-restored"
     restore(cluster, parse_target(until_index=2))
     for snapshot in Path(Paths(root).snapshots).glob("[0-9]*"):
         shutil.copytree(snapshot, tmp_path / "backups/snapshots" / snapshot.name)
     shutil.rmtree(root)
-    assert restore(cluster, LATEST)[0] == "abc"
+
+    # With an intact log, `latest` still means the first timeline.
+    assert restored_keys(cluster, LATEST) == "abc"
     shutil.rmtree(root)
+
+    # With a corrupt segment the restore is refused, and does not fall back to the second timeline.
     path = corrupt(segment_files(cluster.archive)[1], fault)
     with pytest.raises((ArchiveGap, Corrupt)) as refused:
         restore(cluster, LATEST)
     assert path in str(refused.value)
     assert not Path(root).exists()
 
+    # The remedy names the first timeline, and that works.
     option = f"--timeline {cluster.manifest.history.timeline}"
     assert option in refused.value.remedy
     words = ("wal-replay", "--wal-dir", cluster.archive, "--until", "latest", "--to", root, *option.split())
     assert run_admin(words, {}, monkeypatch).code == 0
     assert rows_in(DISK, root) == cluster.rows
     shutil.rmtree(root)
-    Path(path).unlink()  # Missing log may have expired, so it is only a warning.
-    [warning] = warnings_in(restore(cluster, LATEST)[1].notes)
+
+    # Missing log may have expired, so it is only a warning.
+    Path(path).unlink()
+    _, plan = restore(cluster, LATEST)
+    [warning] = warnings_in(plan.notes)
     assert option in warning

@@ -1,9 +1,11 @@
-"""Restores to points in time, of clusters whose clocks were wrong: a part of scripts/campaign pitr.
+"""Checks restores to a point in time, of simulated clusters whose clocks were wrong.
 
-Simulated nodes write and archive while their clocks are set ahead, behind and right again, over restarts too.
-Clients note each write with true time. Each target is what a right clock showed. A restore must give what
-clients saw then, except for the error that a true log time may have, or refuse. It must not refuse if a
-majority of the clocks was right all the time.
+The nodes write and archive while their clocks are set ahead, behind and right again, also across restarts. A
+client records the true time of each write. Each recovery target is a true time. The restore must give the
+rows that the client saw then, within TIME_ERROR_MAX_NS, or refuse. It must not refuse if a majority of the
+clocks was always right.
+
+`scripts/campaign pitr` and tests/backup/restorable/test_wrong_clocks.py call `run_clocks`.
 """
 
 from __future__ import annotations
@@ -28,13 +30,14 @@ from tests.support.restores import RestoreOptions, plan_restore, restore
 
 SECOND_NS = 1_000_000_000
 LIMIT_S = 30.0
-TROUBLES = 8
+CLOCK_CHANGES = 8
 TARGETS = 25
+# Which clocks may be wrong, and the number of nodes for that.
 KINDS = {"one node": 1, "one clock of three": 3, "any clock of three": 3}
 
 
 class Write(NamedTuple):
-    """A write with the true times at which it began and was acknowledged. None: nobody knows its outcome."""
+    """A write, with the true times of its start and its acknowledgement (None if there was none)."""
 
     key: str
     begun_ns: int
@@ -46,11 +49,12 @@ class WrongResult(AssertionError):
 
 
 def run_clocks(seed: int, kind: str, targets: int = TARGETS) -> Counter[str]:
-    """One cluster and its targets. Returns the counts. WrongResult names what repeats it."""
+    """Run one cluster, restore to random times, and count the outcomes. May raise WrongResult."""
     counted: Counter[str] = Counter()
-    with World(f"clocks {seed}", node_count=KINDS[kind], configure=_archived) as world:
+    with World(f"clocks {seed}", node_count=KINDS[kind], configure=_config_with_archive) as world:
         run = _Run(world, kind)
         world.loop.run(run.script())
+
         random = world.random("targets")
         for number in range(targets):
             at_ns = random.randrange(run.writes[0].begun_ns, run.writes[-1].begun_ns)
@@ -59,7 +63,7 @@ def run_clocks(seed: int, kind: str, targets: int = TARGETS) -> Counter[str]:
     return counted
 
 
-def _archived(name: str, peers: dict[str, str], random: Random, _: bool) -> Config:
+def _config_with_archive(name: str, peers: dict[str, str], random: Random, _: bool) -> Config:
     return make_config(name, peers, random, is_archived=True)
 
 
@@ -73,27 +77,36 @@ class _Run:
         self.random = world.random("clock troubles")
 
     def now_ns(self) -> int:
-        """What a right clock shows."""
+        """Return the true time."""
         return self.world.machines[0].clock.true_ns()
 
     async def script(self) -> None:
+        """Start the cluster, write while clocks are changed, and archive everything."""
         for machine in self.world.machines:
             machine.clock.set_right()
-        # Until its time service responds. The first node's clock decides when it begins the cluster.
-        late = self.world.machines[-1].clock
+
+        # The last node's clock may be wrong until its time service responds. The first node's clock decides
+        # when that node begins the cluster.
+        late_clock = self.world.machines[-1].clock
         if self.random.random() < 0.4:
-            late.skew_ns = self._error_ns()
+            late_clock.skew_ns = self._random_error_ns()
+
         for machine in self.world.machines:
             await self.world.start(machine)
         if len(self.world.machines) > 1:
             await self.world.until(self.world.is_formed, LIMIT_S, "it is formed")
-        client = asyncio.create_task(self._write())
+
+        # The client starts to write, and that clock is soon corrected.
+        client = asyncio.create_task(self._write_forever())
         await asyncio.sleep(self.random.uniform(0.0, 5.0))
-        late.set_right()
+        late_clock.set_right()
         await asyncio.sleep(5.0)
-        for _ in range(TROUBLES):
-            await self._trouble()
+
+        for _ in range(CLOCK_CHANGES):
+            await self._change_a_clock()
             await asyncio.sleep(self.random.uniform(0.0, 12.0))
+
+        # End with correct clocks and a complete archive.
         for machine in self.world.machines:
             machine.clock.set_right()
         await asyncio.sleep(15.0)
@@ -102,7 +115,7 @@ class _Run:
         process, node = self.world.leading().running
         await process.call(node.archive_flush(LIMIT_S))
 
-    async def _write(self) -> None:
+    async def _write_forever(self) -> None:
         while True:
             await asyncio.sleep(self.random.uniform(0.05, 1.0))
             key, begun_ns = f"k{len(self.writes)}", self.now_ns()
@@ -115,26 +128,29 @@ class _Run:
                 await machine.process.call(machine.node.write(command, timeout_s=2.0))
                 self.writes[-1] = Write(key, begun_ns, self.now_ns())
 
-    def _error_ns(self) -> int:
+    def _random_error_ns(self) -> int:
+        """Return a clock error of about 30 seconds to 28 hours, in either direction."""
         return round(self.random.choice((-1, 1)) * 10 ** self.random.uniform(1.5, 5) * SECOND_NS)
 
-    async def _trouble(self) -> None:
-        """A clock is set, perhaps while its node is down."""
+    async def _change_a_clock(self) -> None:
+        """Make a clock wrong or correct it, sometimes while its node is down."""
         machines = self.world.machines
         machine = machines[0] if self.kind == "one clock of three" else self.random.choice(machines)
         restarts = machine.is_up and self.random.random() < 0.4
+
         if restarts:
             self.world.crash(machine)
         if machine.clock.skew_ns and self.random.random() < 0.6:
             machine.clock.set_right()
         else:
-            machine.clock.skew_ns += self._error_ns()
+            machine.clock.skew_ns += self._random_error_ns()
         if restarts:
             await self.world.start(machine)
 
     def check_restore(self, at_ns: int, number: int) -> str:
         """Restore to that time, compare, and return the outcome."""
         disk, root = self.world.shared, f"/restored-{number}"
+
         target = parse_target(until=time_text(at_ns, 3))
         request = RestoreOptions(target, root, "n1", "h1:7878", wal_dir=ARCHIVE, as_new_cluster=True)
         try:
@@ -144,11 +160,12 @@ class _Run:
             if self.kind == "one clock of three":
                 raise WrongResult(f"{target.text}: a majority's clocks were right, and {error}") from error
             return "moments refused"
+
         keys = {key for _, key in rows_in(disk, root)}
         for write in self.writes:
-            was_there = write.acknowledged_ns and write.acknowledged_ns < at_ns - TIME_ERROR_MAX_NS
-            was_later = write.begun_ns > at_ns + TIME_ERROR_MAX_NS
-            if (was_there and write.key not in keys) or (was_later and write.key in keys):
-                what = "is missing" if was_there else "is there"
-                raise WrongResult(f"{target.text}: {write} {what}")
+            must_be_present = write.acknowledged_ns and write.acknowledged_ns < at_ns - TIME_ERROR_MAX_NS
+            must_be_absent = write.begun_ns > at_ns + TIME_ERROR_MAX_NS
+            if (must_be_present and write.key not in keys) or (must_be_absent and write.key in keys):
+                problem = "is missing" if must_be_present else "is there"
+                raise WrongResult(f"{target.text}: {write} {problem}")
         return "moments reached"
