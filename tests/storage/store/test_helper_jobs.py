@@ -1,4 +1,9 @@
-"""Flush and merge in the real helper process, and their answers to damaged input."""
+"""The store's two jobs, mostly in a real helper process, with intact and with corrupt input.
+
+A flush writes a range of the log to a table file, and a merge combines table files. `Log` (log.py) builds the
+frames, and `log.pieces(path, after, last)` locates a range of them in its file. A row is a pair of its
+address, "table NUL key", and its version, (value, revision, time).
+"""
 
 from __future__ import annotations
 
@@ -15,8 +20,7 @@ import pytest
 from neumann.env.disk import RealDisk
 from neumann.env.helper_jobs import RealJobs
 from neumann.errors import Corrupt, StorageFailed
-from neumann.format import command as c
-from neumann.format import names
+from neumann.format import command, names
 from neumann.format.frame import Kind
 from neumann.format.manifest import TableRef
 from neumann.format.special import Noop
@@ -40,11 +44,13 @@ async def jobs() -> AsyncIterator[RealJobs]:
     await jobs.close()
 
 
-def puts(log: Log, *keys: str) -> None:
-    log.add(Kind.DATA, [c.encode_put("t", key, b"\x01") for key in keys])
+def add_puts(log: Log, *keys: str) -> None:
+    """Append one frame with a put for each key."""
+    log.add(Kind.DATA, [command.encode_put("t", key, b"\x01") for key in keys])
 
 
 def flush_params(directory: Path, log: Log, **changes: Any) -> dict[str, Any]:
+    """Write the log's file if it is missing, and return the parameters of its flush, with `changes`."""
     path = str(directory / "log")
     if not DISK.exists(path):
         log.store(DISK, path)
@@ -54,6 +60,7 @@ def flush_params(directory: Path, log: Log, **changes: Any) -> dict[str, Any]:
 
 
 def rows_of(directory: Path, fields: tuple[Any, ...]) -> list[tuple[str, Any]]:
+    """Verify the table file that a job's result describes, and return its rows."""
     ref = TableRef(*fields)
     table = Table(DISK, str(directory / names.table_name(ref.digest)), ref)
     table.verify()
@@ -62,11 +69,13 @@ def rows_of(directory: Path, fields: tuple[Any, ...]) -> list[tuple[str, Any]]:
 
 async def test_flush(tmp_path: Path, jobs: RealJobs) -> None:
     log = Log(HISTORY.base)
-    puts(log, "b", "a")
+    add_puts(log, "b", "a")  # entries 1 and 2, at time 1000
     log.add_special(Noop())
-    puts(log, "c", "b")
-    answer = await jobs.run(FLUSH, flush_params(tmp_path, log, skipped=[4]))
-    assert rows_of(tmp_path, answer["table"]) == [
+    add_puts(log, "c", "b")  # entries 4 and 5, at time 1002
+
+    result = await jobs.run(FLUSH, flush_params(tmp_path, log, skipped=[4]))
+
+    assert rows_of(tmp_path, result["table"]) == [
         ("t\0a", (b"\x01", 2, 1000)),
         ("t\0b", (b"\x01", 5, 1002)),
         ("t\0c", (b"\x01", 4, 1002)),
@@ -79,11 +88,13 @@ def test_frames_may_span_the_reads_of_a_flush(
 ) -> None:
     log = Log(HISTORY.base)
     for key in "abcde":
-        puts(log, key)
+        add_puts(log, key)
     params = flush_params(tmp_path, log)
     expected = helper_jobs.flush(DISK, params)
+
     monkeypatch.setattr(helper_jobs, "_READ_BYTES", read_bytes)
     assert helper_jobs.flush(DISK, params) == expected
+
     (tmp_path / "log").write_bytes((tmp_path / "log").read_bytes()[:-1])
     with pytest.raises(Corrupt):
         helper_jobs.flush(DISK, params)
@@ -99,20 +110,28 @@ async def test_a_flush_of_nothing_makes_no_table(tmp_path: Path, jobs: RealJobs)
 async def test_a_flush_checks_that_it_got_the_log_it_requested(tmp_path: Path, jobs: RealJobs) -> None:
     log = Log(HISTORY.base)
     for key in "abc":
-        puts(log, key)
+        add_puts(log, key)
     path = str(tmp_path / "log")
     log.store(DISK, path)
+
+    # The pieces begin too late.
     with pytest.raises(Corrupt, match=f"{path}, offset .*: starts at 2, 1 was requested") as refused:
         await jobs.run(FLUSH, flush_params(tmp_path, log, pieces=log.pieces(path, 1, 3)))
     assert refused.value.detail == {"path": path}
+
+    # They end too early.
     with pytest.raises(Corrupt, match="end at 2, 3 was requested"):
         await jobs.run(FLUSH, flush_params(tmp_path, log, pieces=log.pieces(path, 0, 2)))
+
+    # They skip entry 2.
     hole = [*log.pieces(path, 0, 1), *log.pieces(path, 2, 3)]
     with pytest.raises(Corrupt, match=f"{path}, offset .*does not follow") as refused:
         await jobs.run(FLUSH, flush_params(tmp_path, log, pieces=hole))
     assert refused.value.detail == {"path": path}
+
+    # A bit of entry 2 is flipped.
     data = bytearray((tmp_path / "log").read_bytes())
-    start = log.pieces(path, 1, 2)[0][1]
+    [(_, start, _)] = log.pieces(path, 1, 2)
     data[start + 60] ^= 1
     (tmp_path / "log").write_bytes(data)
     with pytest.raises(Corrupt, match=f"log, offset {start}: entries 2..2"):
@@ -120,7 +139,7 @@ async def test_a_flush_checks_that_it_got_the_log_it_requested(tmp_path: Path, j
 
 
 def some_tables(directory: Path, count: int) -> tuple[list[TableRef], Rows]:
-    """Tables, newest first, and the rows that they hold together."""
+    """Write table files with overlapping rows. Returns them newest first, and each row's newest version."""
     rng = random.Random(3)
     refs: list[TableRef] = []
     newest: Rows = {}
@@ -142,8 +161,11 @@ async def test_merge(tmp_path: Path, jobs: RealJobs, drop_tombstones: bool) -> N
         "inputs": [ref.name for ref in refs],
         "drop_tombstones": drop_tombstones,
     }
-    answer = await jobs.run(MERGE, params)
-    assert rows_of(tmp_path, answer["table"]) == (live(newest) if drop_tombstones else in_order(newest))
+
+    result = await jobs.run(MERGE, params)
+    assert rows_of(tmp_path, result["table"]) == (live(newest) if drop_tombstones else in_order(newest))
+
+    # A missing input is named.
     (tmp_path / names.table_name(refs[2].digest)).unlink()
     with pytest.raises(Corrupt, match=refs[2].name) as refused:
         await jobs.run(MERGE, params)
@@ -154,17 +176,20 @@ async def test_a_merge_refuses_corruption_and_leaves_no_table(tmp_path: Path, jo
     refs, _ = some_tables(tmp_path, 2)
     path = tmp_path / names.table_name(refs[0].digest)
     data = bytearray(path.read_bytes())
-    data[40] ^= 1
+    data[40] ^= 1  # in the first block, which begins at offset 8
     path.write_bytes(data)
     before = {path.name for path in tmp_path.iterdir()}
+
     params = {
         "directory": str(tmp_path),
         "block_bytes": 256,
         "inputs": [ref.name for ref in refs],
         "drop_tombstones": True,
     }
+
     with pytest.raises(Corrupt, match=f"{path.name}, offset 8"):
         await jobs.run(MERGE, params)
+
     assert {path.name for path in tmp_path.iterdir()} == before
 
 
@@ -173,14 +198,18 @@ async def test_a_helper_that_died_fails_its_job_and_the_next_one_has_a_new_helpe
     tmp_path: Path, jobs: RealJobs
 ) -> None:
     log = Log(HISTORY.base)
-    puts(log, "a")
+    add_puts(log, "a")
     others = own_children()
+
+    # The helper is killed during a job.
     running = asyncio.create_task(jobs.run(FLUSH, flush_params(tmp_path, log, padding=bytes(1 << 22))))
     await asyncio.sleep(0)  # it has started the helper, but the job is too large to be sent in one step
     (helper,) = own_children() - others
     os.kill(helper, signal.SIGKILL)
     with pytest.raises(StorageFailed):
         await running
+
+    # The next job gets a new helper. A cancelled job does not disturb the one after it either.
     first = await jobs.run(FLUSH, flush_params(tmp_path, log))
     running = asyncio.create_task(jobs.run(FLUSH, flush_params(tmp_path, log)))
     await asyncio.sleep(0)
@@ -192,17 +221,22 @@ async def test_a_helper_that_died_fails_its_job_and_the_next_one_has_a_new_helpe
 
 @pytest.mark.parametrize("turns", range(1, 12))
 async def test_close_leaves_no_process_of_a_job_that_was_cancelled_twice(tmp_path: Path, turns: int) -> None:
-    """Bug: a node that stops cancels its jobs twice. The second time ended the wait for the killed helper, so
-    its pipes were still open when the event loop closed."""
+    """Bug: a stopping node cancels its jobs twice, and the second time ended the wait for the killed helper.
+
+    So the helper's pipes were still open when the event loop closed.
+    """
     log = Log(HISTORY.base)
-    puts(log, "a")
-    jobs, before = RealJobs(), own_children()
+    add_puts(log, "a")
+    jobs = RealJobs()
+    before = own_children()
+
     job = asyncio.create_task(jobs.run(FLUSH, flush_params(tmp_path, log)))
     for _ in range(turns):  # while the helper starts, and after that
         await asyncio.sleep(0)
     while job.cancel():
         await asyncio.sleep(0)
     await jobs.close()
+
     assert own_children() <= before
 
 
@@ -213,6 +247,7 @@ async def test_a_merge_names_the_file_whose_blocks_are_swapped(tmp_path: Path, j
     path = tmp_path / names.table_name(ref.digest)
     first, second, _ = (encode_block(encode_content(run)) for run in runs)
     path.write_bytes(path.read_bytes().replace(first + second, second + first))
+
     params = {"directory": str(tmp_path), "block_bytes": 256, "inputs": [ref.name], "drop_tombstones": True}
     with pytest.raises(Corrupt) as raised:
         await jobs.run(MERGE, params)

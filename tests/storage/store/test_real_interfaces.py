@@ -1,4 +1,9 @@
-"""The checkpoint pipeline on the real doors: threads, a helper process, a file system, two event loops."""
+"""The checkpointer with real threads, a helper process and a file system, on asyncio's loop and on uvloop.
+
+At each snapshot marker in the log, the checkpointer flushes the memtable to a table file and writes a
+manifest. FAN table files start a merge, which a later marker installs. test_checkpoint.py covers faults in a
+simulation.
+"""
 
 from __future__ import annotations
 
@@ -33,15 +38,15 @@ MARKERS = FAN + 3
 
 
 class Owner:
-    """A checkpoint.Owner that remembers its events."""
+    """A `checkpoint.Owner` that records the manifest of each snapshot, and each failure."""
 
     def __init__(self) -> None:
-        self.made: list[Manifest] = []
+        self.manifests: list[Manifest] = []
         self.failures: list[Exception] = []
 
     def snapshot_made(self, manifest: Manifest, digest: bytes, _: Marker) -> None:
         assert digest == layout_digest(manifest)
-        self.made.append(manifest)
+        self.manifests.append(manifest)
 
     def pinned(self) -> list[bytes]:
         return []
@@ -57,51 +62,69 @@ class Owner:
         self.failures.append(error)
 
 
-async def checkpoints(directory: Path) -> None:
-    """Make enough markers for a merge while a lane reads; then read everything from the disk again."""
-    rng, disk, log = random.Random(1), RealDisk(), Log(HISTORY.base)
+async def until_merged(checkpointer: Checkpointer, owner: Owner) -> None:
+    while not checkpointer.finished_compaction:
+        assert owner.failures == []
+        await asyncio.sleep(0.01)
+
+
+async def run_checkpoints(directory: Path) -> None:
+    """Take enough snapshots for a merge while another thread scans. Then read everything from disk again."""
+    rng = random.Random(1)
+    disk = RealDisk()
+    log = Log(HISTORY.base)
     store = LsmTree.open(disk, str(directory), manifest_of(), 1 << 20)
     state = MachineState.from_manifest(store.manifest)
     owner = Owner()
-    made, failures = owner.made, owner.failures
-    jobs, io_thread, read_thread = RealJobs(), RealIoThread("checkpoint"), RealIoThread("read")
+    jobs = RealJobs()
+    io_thread = RealIoThread("checkpoint")
+    read_thread = RealIoThread("read")
     checkpointer = Checkpointer(disk, jobs, io_thread, store, owner)
     await checkpointer.start()
+
     for number in range(MARKERS):
+        # Log 50 random commands and a marker. The last marker waits for the merge, so that it is installed.
         first = len(log.frames)
         after = log.last.index
         for _ in range(5):
-            log.add(Kind.DATA, [some_command(rng, 40) for _ in range(10)])
-        while number == MARKERS - 1 and not checkpointer.finished_compaction:
-            assert failures == []
-            await asyncio.sleep(0.01)
+            log.add(Kind.DATA, [some_command(rng, keys=40) for _ in range(10)])
+        if number == MARKERS - 1:
+            await until_merged(checkpointer, owner)
         marker = Marker(snapshot=True, compaction=checkpointer.finished_compaction)
         log.add_special(marker)
+
+        # Apply the new frames, as a node does.
         for frame in log.frames[first:-1]:
             result = apply_data(state, frame.header, decode_body(frame.body), store.active.rows, store.get)
             store.active.note(frame, result.skipped)
         apply_special(state, log.frames[-1].header, special_format.decode(log.frames[-1]))
         path = str(directory / f"log-{number}")
         log.store(disk, path)
+
+        # A scan gives the same rows before, during and after the flush.
         expected = store.view().scan()
         frozen = store.freeze(state.applied, state.time_ns)
         checkpointer.submit(marker, frozen, state.copy(), log.pieces(path, after, log.last.index))
         assert await read_thread.run(store.view().scan) == expected
         if number >= FAN - 1:
             await checkpointer.drain()
-            assert failures == []
+            assert owner.failures == []
             assert await read_thread.run(store.view().scan) == expected
-    assert failures == []
-    assert len(made) == MARKERS
-    assert made[FAN - 1].compaction is not None
-    assert made[-1].compaction is None
-    assert len(made[-1].tables) < FAN
+
+    # The merge began with the FAN-th snapshot, and is installed in the last one.
+    assert owner.failures == []
+    assert len(owner.manifests) == MARKERS
+    assert owner.manifests[FAN - 1].compaction is not None
+    assert owner.manifests[-1].compaction is None
+    assert len(owner.manifests[-1].tables) < FAN
+
+    # A reopened store has the same rows.
     await checkpointer.close()
     await jobs.close()
     io_thread.close()
     read_thread.close()
-    assert load_newest(disk, str(directory)) == made[-1]
-    reopened = LsmTree.open(disk, str(directory), made[-1], 0)
+    assert load_newest(disk, str(directory)) == owner.manifests[-1]
+    reopened = LsmTree.open(disk, str(directory), owner.manifests[-1], 0)
     assert reopened.view().scan() == expected
     for table in reopened.tables:
         table.verify()
@@ -110,4 +133,4 @@ async def checkpoints(directory: Path) -> None:
 @pytest.mark.parametrize("loop_factory", [asyncio.new_event_loop, uvloop.new_event_loop])
 def test_checkpoints(tmp_path: Path, loop_factory: object) -> None:
     with asyncio.Runner(loop_factory=loop_factory) as runner:  # type: ignore[arg-type]
-        runner.run(checkpoints(tmp_path))
+        runner.run(run_checkpoints(tmp_path))

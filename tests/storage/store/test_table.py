@@ -1,4 +1,12 @@
-"""Sorted tables: what is written is read back, every damaged byte is found, and the bytes are frozen."""
+"""Table files (SSTables): rows read back as written, corrupt bytes are found, and the format is frozen.
+
+A file has sorted rows in compressed blocks, filters, an index and a footer. A filter holds the fingerprints
+of the keys of FILTER_BLOCKS blocks, and so rules out absent rows without reading a block. The file is named
+after the digest in its `TableRef`.
+
+A row's address is "table NUL key", and its version is (value, revision, time), with None as a deleted value.
+`get` may read the disk. `peek` never waits for it, and returns COLD if it would have to.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +45,7 @@ DISK = RealDisk()
 
 
 def write(directory: Path, rows: Rows, block_bytes: int = 256) -> tuple[TableRef, Path]:
+    """Write a table file, and return its reference and path."""
     ref = write_table(DISK, str(directory), in_order(rows), block_bytes)
     assert ref is not None
     return ref, directory / names.table_name(ref.digest)
@@ -54,16 +63,18 @@ def test_every_row_is_found_and_no_other(tmp_path: Path) -> None:
     rows = some_rows(random.Random(1), 400)
     ref, path = write(tmp_path, rows)
     table = Table(DISK, str(path), ref)
+
     assert {row: get(table, row) for row in rows} == rows
     for row in ("", "t", "t\0", "t\x000000x", "zzz", "ü\0~"):
         assert get(table, row) is None
+
     assert (ref.rows, ref.tombstones) == (len(rows), sum(v[0] is None for v in rows.values()))
     assert (ref.first_key, ref.last_key) == (min(rows), max(rows))
     table.verify()
 
 
 def has_page_cache(path: Path) -> bool:
-    """Whether this Python and this file system can read without waiting. The test does not ask neumann."""
+    """Return whether this Python and file system can read without waiting. It does not use the product."""
     with path.open("rb") as file:
         try:
             return os.preadv(file.fileno(), [bytearray(1)], 0, os.RWF_NOWAIT) == 1
@@ -72,7 +83,7 @@ def has_page_cache(path: Path) -> bool:
 
 
 def with_filters(path: Path, ref: TableRef, rows: Rows) -> Table:
-    """A table that keeps its filters in memory, and has not read a block twice."""
+    """Open the table, and load its only filter by looking up an absent row. No block is cached yet."""
     table = Table(DISK, str(path), ref, BlockCache(1 << 20))
     assert len(table._first_keys) <= FILTER_BLOCKS
     get(table, min(rows) + "-")
@@ -87,9 +98,10 @@ def test_a_peek_decodes_a_block_of_the_page_cache_without_a_blocking_read(
     tmp_path: Path, monkeypatch
 ) -> None:
     rows = some_rows(random.Random(1), 40)
-    ref, path = write(tmp_path, rows, 1024)
+    ref, path = write(tmp_path, rows, block_bytes=1024)
     table = with_filters(path, ref, rows)
-    monkeypatch.delattr(os, "pread")
+    monkeypatch.delattr(os, "pread")  # Any blocking read now fails.
+
     assert {peek(table, row) for row in rows} == {COLD}
     expected = rows if has_page_cache(path) else dict.fromkeys(rows, COLD)
     assert {row: peek_page_cache(table, row) for row in rows} == expected
@@ -98,7 +110,7 @@ def test_a_peek_decodes_a_block_of_the_page_cache_without_a_blocking_read(
 @pytest.mark.parametrize("fault", ["not cached", "partly cached", "corrupt", "large"])
 def test_a_peek_leaves_all_other_blocks_to_a_blocking_read(tmp_path: Path, monkeypatch, fault: str) -> None:
     rows: Rows = {"t\0a": (bytes(100_000 if fault == "large" else 100), 1, 1), "t\0b": (b"\x01", 2, 2)}
-    ref, path = write(tmp_path, rows, 1 << 20)
+    ref, path = write(tmp_path, rows, block_bytes=1 << 20)
     table = with_filters(path, ref, rows)
 
     def would_block(*_: object) -> int:
@@ -106,11 +118,14 @@ def test_a_peek_leaves_all_other_blocks_to_a_blocking_read(tmp_path: Path, monke
 
     if fault == "corrupt":
         content = bytearray(path.read_bytes())
-        content[table._opened.starts[1] - 1] ^= 1
+        content[table._opened.starts[1] - 1] ^= 1  # the last byte of the first block
         path.chmod(0o600)
         path.write_bytes(content)
-    elif fault != "large":
-        monkeypatch.setattr(os, "preadv", would_block if fault == "not cached" else lambda *_: 1)
+    elif fault == "not cached":
+        monkeypatch.setattr(os, "preadv", would_block)
+    elif fault == "partly cached":
+        monkeypatch.setattr(os, "preadv", lambda *_: 1)
+
     assert peek_page_cache(table, "t\0a") is COLD
     if fault == "corrupt":
         with pytest.raises(Corrupt):
@@ -132,24 +147,31 @@ def test_runs_of_a_range_are_that_range(tmp_path: Path, reverse: bool, reading: 
     ref, path = write(tmp_path, rows)
     table = Table(DISK, str(path), ref, BlockCache(1 << 20))
     bounds = ["", "t\0", *rng.choices(sorted(rows), k=8), "ü\0", "zz"]
+
     for start in bounds:
         for stop in [*bounds, None]:
             runs = [pairs(run) for run in table.chunks(start, stop, reverse, *reading)]
-            found = [pair for run in (reversed(runs) if reverse else runs) for pair in run]
-            assert found == [(r, v) for r, v in in_order(rows) if start <= r and (stop is None or r < stop)]
+            scanned = [pair for run in (reversed(runs) if reverse else runs) for pair in run]
+            expected = [
+                (row, version)
+                for row, version in in_order(rows)
+                if start <= row and (stop is None or row < stop)
+            ]
+            assert scanned == expected
 
 
 def test_blocks_do_not_depend_on_how_the_rows_came(tmp_path: Path) -> None:
-    """A merge passes rows in runs that depend on its inputs. The digest must not depend on them (R5)."""
+    """A merge passes rows in batches that depend on its inputs. The file must not depend on them."""
     rng = random.Random(3)
     rows = sorted_columns(some_rows(rng, 300))
-    whole, path = write(tmp_path, dict(pairs(rows)))
+    ref, path = write(tmp_path, dict(pairs(rows)))
     data = path.read_bytes()
+
     for _ in range(20):
         cuts = sorted({0, len(rows.keys), *rng.choices(range(len(rows.keys)), k=rng.randrange(40))})
         runs: list[Columns] = [rows.cut(a, b) for a, b in pairwise(cuts)]
         path.unlink()
-        assert write_runs(DISK, str(tmp_path), runs, 256) == whole
+        assert write_runs(DISK, str(tmp_path), runs, 256) == ref
         assert path.read_bytes() == data
     assert [entry.name for entry in tmp_path.iterdir()] == [path.name]
 
@@ -165,8 +187,9 @@ def test_the_format_is_frozen(tmp_path: Path) -> None:
 @pytest.mark.integration
 @pytest.mark.parametrize("read", [Table.verify, Table.check])
 def test_every_corrupt_byte_is_found(tmp_path: Path, read: Callable[[Table], None]) -> None:
-    ref, path = write(tmp_path, some_rows(random.Random(4), 12), 100)
+    ref, path = write(tmp_path, some_rows(random.Random(4), 12), block_bytes=100)
     data = bytearray(path.read_bytes())
+
     for position in range(len(data)):
         data[position] ^= 1 << position % 8
         path.write_bytes(data)
@@ -175,9 +198,9 @@ def test_every_corrupt_byte_is_found(tmp_path: Path, read: Callable[[Table], Non
         data[position] ^= 1 << position % 8
 
 
-@pytest.mark.parametrize("keep", [0, 7, 8, 60, 111, -105, -104, -1])
+@pytest.mark.parametrize("keep", [0, 7, 8, 60, 111, -FOOTER_BYTES - 1, -FOOTER_BYTES, -1])
 def test_a_short_file_is_found(tmp_path: Path, keep: int) -> None:
-    ref, path = write(tmp_path, some_rows(random.Random(4), 12), 100)
+    ref, path = write(tmp_path, some_rows(random.Random(4), 12), block_bytes=100)
     path.write_bytes(path.read_bytes()[:keep])
     with pytest.raises(Corrupt, match=path.name):
         Table(DISK, str(path), ref)
@@ -185,11 +208,12 @@ def test_a_short_file_is_found(tmp_path: Path, keep: int) -> None:
 
 def test_a_corrupt_block_is_not_served_and_its_neighbours_are(tmp_path: Path) -> None:
     rows = some_rows(random.Random(5), 40)
-    ref, path = write(tmp_path, rows, 200)
+    ref, path = write(tmp_path, rows, block_bytes=200)
     data = bytearray(path.read_bytes())
-    data[30] ^= 1
+    data[30] ^= 1  # in the first block, which begins at offset 8
     path.write_bytes(data)
     table = Table(DISK, str(path), ref)
+
     for read in (lambda: get(table, min(rows)), lambda: list(table.chunks())):
         with pytest.raises(Corrupt, match="offset 8:") as refused:
             read()
@@ -201,27 +225,34 @@ def test_another_table_under_this_name_is_refused(tmp_path: Path) -> None:
     ref, path = write(tmp_path, some_rows(random.Random(6), 5))
     _, other = write(tmp_path, some_rows(random.Random(7), 5))
     path.write_bytes(other.read_bytes())
+
     with pytest.raises(Corrupt, match="holds a different table file"):
         Table(DISK, str(path), ref)
 
 
 def test_a_later_format_is_distinguished_from_corruption(tmp_path: Path) -> None:
     ref, path = write(tmp_path, some_rows(random.Random(6), 5))
+
+    # Raise the version in the magic, and recompute the 4-byte checksum before the final 8 bytes of magic.
     data = path.read_bytes().replace(b"NEUTAB01", b"NEUTAB02")
     crc = crc32c(data[-FOOTER_BYTES:-12] + data[-8:])
     path.write_bytes(data[:-12] + crc.to_bytes(4, "little") + data[-8:])
+
     with pytest.raises(FormatTooNew):
         Table(DISK, str(path), ref)
 
 
 def test_a_peek_is_cold_until_two_lookups_needed_the_block(tmp_path: Path) -> None:
     rows = some_rows(random.Random(8), 100)
-    ref, path = write(tmp_path, rows, 100_000)
+    ref, path = write(tmp_path, rows, block_bytes=100_000)
     cache = BlockCache(1 << 20)
     table = Table(DISK, str(path), ref, cache)
     row, other = sorted(rows)[3], sorted(rows)[5]
+
+    # Rows outside the file's range of keys are certainly absent.
     assert peek(table, "a") is None
     assert peek(table, "ü\0~") is None
+
     assert peek(table, row) is COLD
     assert get(table, other) == rows[other]
     assert peek(table, row) is COLD, "the first lookup decoded only its row"
@@ -232,11 +263,14 @@ def test_a_peek_is_cold_until_two_lookups_needed_the_block(tmp_path: Path) -> No
 
 def test_scattered_gets_displace_no_block(tmp_path: Path) -> None:
     rows = some_rows(random.Random(8), 500)
-    ref, path = write(tmp_path, {row: (bytes(1000), 1, 1) for row in rows}, 1000)
+    ref, path = write(tmp_path, {row: (bytes(1000), 1, 1) for row in rows}, block_bytes=1000)
     table = Table(DISK, str(path), ref, BlockCache(100_000))
     wanted, *others = rows
+
+    # The second get caches the wanted block. Every other block is read only once.
     for row in (wanted, wanted, *others):
         assert get(table, row) == (bytes(1000), 1, 1)
+
     assert peek(table, wanted) == (bytes(1000), 1, 1)
 
 
@@ -249,31 +283,36 @@ def test_a_table_is_read_after_its_name_is_gone(tmp_path: Path) -> None:
 
 
 def test_absent_rows_are_ruled_out_without_a_block(tmp_path: Path) -> None:
-    """There are more blocks than one filter covers. Of 2,000 absent rows, hardly one needs its block."""
+    """There are more blocks than one filter covers. Of 2,000 absent rows, hardly any needs its block."""
     rows: Rows = {f"t\0{number:06d}": (b"v" * 40, number, number) for number in range(4000)}
-    ref, path = write(tmp_path, rows, 400)
+    ref, path = write(tmp_path, rows, block_bytes=400)
     cache = BlockCache(1 << 20)
     table = Table(DISK, str(path), ref, cache)
     assert len(list(table.chunks())) > 2 * FILTER_BLOCKS
+
     absent = [f"{row}-" for row in sorted(rows)[:-1:2]]
     assert all(peek(table, row) is COLD for row in absent[:3])
     assert all(get(table, row) is None for row in absent)
     assert cache.misses < len(absent) / 50
-    assert sum(peek(table, row) is None for row in absent) > 0.98 * len(absent), "the loop can tell as well"
+    assert sum(peek(table, row) is None for row in absent) > 0.98 * len(absent), "a peek rules them out too"
     assert all(get(table, row) == rows[row] for row in rows)
 
 
 def test_a_filter_of_other_rows_is_found(tmp_path: Path) -> None:
-    """It would hide existing rows, and its own checksum is right."""
+    """Such a filter has a valid checksum, and would hide rows that exist."""
     rows = some_rows(random.Random(9), 40)
-    ref, path = write(tmp_path, rows, 100_000)
-    data, prints = path.read_bytes(), fingerprints_of(sorted(rows))
-    path.write_bytes(data.replace(encode_filter(prints), encode_filter(bytes(len(prints)))))
+    ref, path = write(tmp_path, rows, block_bytes=100_000)
+    data = path.read_bytes()
+    fingerprints = fingerprints_of(sorted(rows))
+
+    # A filter of zeros is noticed at a lookup.
+    path.write_bytes(data.replace(encode_filter(fingerprints), encode_filter(bytes(len(fingerprints)))))
     with pytest.raises(Corrupt):
         get(Table(DISK, str(path), ref), max(rows))
+
     # If it agrees with the index about the block's first key, only a full verification can tell.
-    other = encode_filter(fingerprints_of([min(rows)]).ljust(len(prints), b"\0"))
-    path.write_bytes(data.replace(encode_filter(prints), other))
+    other = encode_filter(fingerprints_of([min(rows)]).ljust(len(fingerprints), b"\0"))
+    path.write_bytes(data.replace(encode_filter(fingerprints), other))
     table = Table(DISK, str(path), ref)
     assert get(table, max(rows)) is None
     with pytest.raises(Corrupt, match=f"{path.name}, offset .*: the filter is not that of the rows"):
@@ -282,10 +321,11 @@ def test_a_filter_of_other_rows_is_found(tmp_path: Path) -> None:
 
 def test_a_corrupt_filter_rules_nothing_out(tmp_path: Path) -> None:
     rows = some_rows(random.Random(9), 40)
-    ref, path = write(tmp_path, rows, 100_000)
+    ref, path = write(tmp_path, rows, block_bytes=100_000)
     data = bytearray(path.read_bytes())
     data[data.index(fingerprints_of(sorted(rows)))] ^= 1
     path.write_bytes(data)
+
     with pytest.raises(Corrupt, match="the filter fails its checksum"):
         get(Table(DISK, str(path), ref), min(rows))
 
@@ -296,26 +336,33 @@ def test_the_cache_stays_within_its_bytes_and_keeps_what_is_used(tmp_path: Path)
     cache = BlockCache(20_000)
     table = Table(DISK, str(path), ref, cache)
     first = min(rows)
+
     for row in sorted(rows):
         assert get(table, row) == rows[row]
         assert get(table, first) == rows[first]
         assert cache.size_bytes <= cache.bytes_max
+
     assert peek(table, first) == rows[first]
     assert peek(table, sorted(rows)[len(rows) // 2]) is COLD
 
 
 def test_fingerprints_make_space_for_newer_ones(tmp_path: Path) -> None:
-    """The room is for the prints of about two filters, and the table has five."""
+    """The cache has space for the fingerprints of about two filters, and the table has five."""
     rows: Rows = {f"t\0{number:06d}": (b"v" * 40, number, number) for number in range(2000)}
-    ref, path = write(tmp_path, rows, 400)
+    ref, path = write(tmp_path, rows, block_bytes=400)
     cache = BlockCache(16_000)
     table = Table(DISK, str(path), ref, cache)
     first, last = min(rows), max(rows)
-    assert get(table, f"{first}-") is None and peek(table, f"{first}-") is None, "its block is ruled out"
+
+    # An absent row is ruled out by the first filter, which is then cached.
+    assert get(table, f"{first}-") is None
+    assert peek(table, f"{first}-") is None, "its block is ruled out"
+
+    # Reading all rows evicts it.
     for row in sorted(rows):
         assert get(table, row) == rows[row]
         assert cache.size_bytes <= cache.bytes_max
-    assert peek(table, f"{first}-") is COLD, "what was read first made room"
+    assert peek(table, f"{first}-") is COLD, "the first filter was evicted"
     assert peek(table, f"{last[:-1]}-") is None
     assert get(table, f"{first}-") is None
 
@@ -325,6 +372,7 @@ def test_an_intact_file_with_the_same_rows_is_kept(tmp_path: Path) -> None:
     rows = some_rows(random.Random(1), 100)
     ref, path = write(tmp_path, rows)
     inode = path.stat().st_ino
+
     assert write(tmp_path, rows) == (ref, path)
     assert [entry.stat().st_ino for entry in tmp_path.iterdir()] == [inode]
 
@@ -337,7 +385,9 @@ def test_a_corrupt_file_of_the_same_name_is_replaced(tmp_path: Path, fault: str)
     good = path.read_bytes()
     flipped = good[:100] + bytes([good[100] ^ 1]) + good[101:]
     path.write_bytes({"block": flipped, "truncated": good[:-1], "other rows": other.read_bytes()}[fault])
+
     write(tmp_path, rows)
+
     assert path.read_bytes() == good
 
 
@@ -347,6 +397,7 @@ def test_a_kept_file_is_durable_if_its_writer_died_before_the_directory_sync(
     rows = some_rows(random.Random(1), 10)
     for seed in range(10):
         disk = SimDisk()
+        # The first writer never syncs the directory. The second finds its file and keeps it.
         with monkeypatch.context() as patch:
             patch.setattr(disk, "sync_dir", lambda path: None)
             write_table(disk, "/", in_order(rows), 256)
@@ -359,16 +410,22 @@ def test_a_kept_file_is_durable_if_its_writer_died_before_the_directory_sync(
 def test_a_copy_from_another_lz4_replaces_the_file_during_a_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reads_before: int
 ) -> None:
+    """Another lz4 compresses the same rows to other bytes, so the blocks move when the table is reopened."""
     rows = some_rows(random.Random(1), 400)
-    ref, path = write(tmp_path, rows, 1024)
+    ref, path = write(tmp_path, rows, block_bytes=1024)
     table = Table(DISK, str(path), ref)
+
+    # A peer's copy has the same digest but another size, and replaces the file.
     (tmp_path / "peer").mkdir()
     monkeypatch.setattr(lz4.block, "compress", partial(lz4.block.compress, mode="fast", acceleration=50))
-    same_ref, copy = write(tmp_path / "peer", rows, 1024)
+    same_ref, copy = write(tmp_path / "peer", rows, block_bytes=1024)
     assert same_ref == ref
     assert copy.stat().st_size != table.file_bytes
     copy.replace(path)
-    reads, pread = [], os.pread
+
+    # The table is reopened in the middle of a lookup or scan, after `reads_before` reads.
+    reads = []
+    pread = os.pread
 
     def read_and_reopen(fd: int, length: int, offset: int) -> bytes:
         reads.append(offset)
@@ -377,6 +434,7 @@ def test_a_copy_from_another_lz4_replaces_the_file_during_a_read(
         return pread(fd, length, offset)
 
     monkeypatch.setattr(os, "pread", read_and_reopen)
+
     assert get(table, max(rows)) == rows[max(rows)]
     assert [key for run in table.chunks(blocks_per_read=2) for key in run.keys] == sorted(rows)
     table.verify()
