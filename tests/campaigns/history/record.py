@@ -57,8 +57,7 @@ class Operation:
     Attributes:
         value: What a write writes, or what a get found ("" for no row).
         ended_ns: The time of the response, or NEVER_NS if the outcome is unknown.
-        revision: The log index of a write or of its failed condition, or the revision that a get found; else
-        0.
+        revision: The log index of a write or its failed condition, or the revision that a get found; else 0.
     """
 
     id: int

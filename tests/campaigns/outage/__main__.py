@@ -39,7 +39,7 @@ Reports = Iterator[tuple[str, list[Finding]]]  # the summary and the findings of
 
 
 def check_tools(site: Site, incident: Incident) -> Reports:
-    """Run every command and GET route in each state of the incident."""
+    """Run every command and GET route in each state of the incident that has `checks_tools`."""
     for state in incident.states(site):
         if state.checks_tools:
             checker = Checker(site, state)

@@ -1,6 +1,6 @@
 """Runs every command and GET route in one state of an incident, and checks what they report and do.
 
-A `State` (incidents.py) says what is true, and commands.py has the command lines. Each line runs with text
+A `State` (incidents.py) says what is true, and commands.py has the command lines. Most lines run with text
 and with JSON output. The "mark" is the value of a row that identifies the newest write in the repository, and
 `STOPPED` is a machine whose commands see only the repository (site.py).
 """
@@ -177,7 +177,10 @@ class Checker:
                 self._report(line, Fault.FALSE_ZERO, result.out)
 
     def _check_read(self, line: str, result: Result) -> None:
-        """Check a command that reads an intact repository: it works, shows the mark, and retires nothing."""
+        """Check a command that reads an intact repository.
+
+        It must work, and must not advise `timeline-retire`. A read of `latest` must show the mark.
+        """
         may_refuse = self._cannot_archive and line in commands.READ_UP_TO_NOW
         if result.code and not may_refuse:
             self._report(line, Fault.REFUSAL, " ".join(re.findall("PROBLEM.*", result.out)) or result.err)

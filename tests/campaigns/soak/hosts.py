@@ -197,7 +197,7 @@ class Hosts:
         return all(self.is_voter(node) for node in NODES)
 
     def leader(self) -> str:
-        """Return the leader that a running node reports within half a second, or "" if none does."""
+        """Return the leader that a running node reports, or "" if none does. Each gets half a second."""
         for member in self.cluster.running():
             if member.id not in self._paused:
                 leader = member.status(timeout_s=0.5).get("leader")

@@ -81,7 +81,7 @@ def enter(module, root, images):
 
 
 class RealCluster:
-    """The workers of the cluster, and the same methods for scenes as `Emulator` has.
+    """The workers of the cluster. Most scenes run on either this or an `Emulator`.
 
     `work` is the operator's copy of deploy/kubernetes. The logs are in `root`/machines.
     """
