@@ -1,4 +1,7 @@
-"""Counts the responses that a node gives."""
+"""A sink that only counts responses.
+
+A sink is the object to which a node delivers the responses to `submit_writes` and `submit_gets`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from neumann.node.replica.responses import Version
 
 
 class CountingSink:
-    """A sink that counts its answers by outcome."""
+    """Counts the responses in `answers`: successes under "ok", and failures under their error code."""
 
     def __init__(self) -> None:
         self.answers: Counter[str] = Counter()
@@ -25,4 +28,4 @@ class CountingSink:
         self.answers[error.code] += len(ids)
 
     def flush(self) -> None:
-        """Does nothing: every answer was counted already."""
+        """Do nothing, because every response has been counted already."""

@@ -1,4 +1,8 @@
-"""How long a forwarded request waits for a leader that is frozen, and so keeps its connections open."""
+"""How long a forwarded request waits for a leader that is frozen, and so keeps its connections open.
+
+`World` simulates three machines on a virtual clock. `freeze_leader` forms their cluster, suspends the
+leader's process, and returns it with the followers. `process.call` runs a coroutine in a simulated process.
+"""
 
 import asyncio
 
@@ -16,15 +20,23 @@ def test_the_wait_ends_a_second_after_another_leader_is_known():
 
     async def script():
         frozen, followers = await freeze_leader(world)
+
         requests = []
         for process, node in (follower.running for follower in followers):
             operations = [node.restore_point("p"), *(node.write(put_command(key)) for key in range(16))]
             requests += [asyncio.ensure_future(process.call(operation)) for operation in operations]
-        await world.until(lambda: any(world.replica(one).leads for one in followers), LIMIT_S, "a new leader")
+
+        # The requests still wait 0.7 s after the election, and have all failed after 1.3 s.
+        await world.until(
+            lambda: any(world.replica(machine).leads for machine in followers), LIMIT_S, "a new leader"
+        )
         await asyncio.sleep(0.7)
         assert not any(request.done() for request in requests)
         await asyncio.sleep(0.6)
-        assert all(request.done() and type(request.exception()) is OutcomeUnknown for request in requests)
+        assert all(request.done() for request in requests)
+        assert all(type(request.exception()) is OutcomeUnknown for request in requests)
+
+        # New writes succeed through both nodes.
         for follower in followers:
             await write(follower, range(1))
         frozen.resume()
@@ -38,11 +50,13 @@ def test_the_wait_continues_while_no_other_leader_is_known():
 
     async def script():
         frozen, (follower, other) = await freeze_leader(world)
-        world.crash(other)
+        world.crash(other)  # The remaining follower cannot win an election alone.
+
         process, node = follower.running
         request = asyncio.ensure_future(process.call(node.write(put_command(1))))
         await asyncio.sleep(3.0)
         assert not request.done()
+
         frozen.resume()
         _, outcome = await request
         assert outcome == Outcome.APPLIED
@@ -56,9 +70,11 @@ def test_a_caller_can_still_cancel_its_request():
 
     async def script():
         frozen, (follower, _) = await freeze_leader(world)
+
         process, node = follower.running
         with pytest.raises(TimeoutError):
             await process.call(asyncio.wait_for(node.write(put_command(1)), 0.2))
+
         frozen.resume()
 
     with world:

@@ -1,4 +1,12 @@
-"""The sessions that a node keeps for its writers over HTTP: their limits, and at most once under faults."""
+"""The sessions that a node keeps for named writers over HTTP: their limits, and at most once under faults.
+
+For each writer's name, the node opens a session (an "opening", which is an entry in the log), and records the
+name in the log. A "run" is the series of writes under one name, until the name has been idle for IDLE_S. A
+node keeps at most NAMES_MAX names, and makes at most OPENINGS_MAX openings in a time window. Beyond that, a
+write succeeds without a name.
+
+The tests run in a simulated cluster (`World`), in which sleeps take virtual time.
+"""
 
 from __future__ import annotations
 
@@ -24,8 +32,10 @@ from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 
-IDLE_S, RENEWAL_S = 10.0, 25.0
-"""Shorter than the real ones, because even an idle cluster takes time to simulate."""
+# Both are shorter than the real ones, because even an idle cluster takes time to simulate.
+IDLE_S = 10.0
+RENEWAL_S = 25.0
+NO_SESSION = 0
 
 
 class Site:
@@ -38,36 +48,45 @@ class Site:
         self.follower = next(machine for machine in world.machines if machine is not self.leader)
 
     async def write(self, name, key="k", machine=None, timeout_s=10.0):
+        """Write a row under this writer's name, by default through the follower, and return its index."""
         process, node = (machine or self.follower).running
         put = command.put("t", key, command.pack_value(0))
         return index_of(*await process.call(node.named_writes.write(name, put, timeout_s)))
 
-    def writers(self, *names) -> list[Writer | None]:
-        """Write concurrently under these names, and return whose writes they are in the log."""
-        indexes = self.together(map(self.write, names))
+    def write_as(self, *names) -> list[Writer | None]:
+        """Write concurrently under these names, and return each write's writer in the log, or None."""
+        indexes = self.run_concurrently(map(self.write, names))
         log = self.log()
-        named = dict(filter(None, map(read_naming, log.values()))) | {0: None}
-        return [named[command.session_in(log[index])] for index in indexes]
+        namings = filter(None, map(read_naming, log.values()))
+        writer_of_session = dict(namings) | {NO_SESSION: None}
+        return [writer_of_session[command.session_in(log[index])] for index in indexes]
 
-    def together(self, coroutines):
+    def run_concurrently(self, coroutines):
         async def gather():
             return await asyncio.gather(*coroutines)
 
         return self.run(gather())
 
     def log(self):
+        """Return the committed commands, decoded, by index."""
         return {index: command.decode(raw) for index, raw in self.world.committed.model.commands.items()}
 
-    def openings(self):
-        return sum(plain[0] == command.OPEN for plain in self.log().values())
+    def count_openings(self):
+        return sum(decoded[0] == command.OPEN for decoded in self.log().values())
 
     def applied_keys(self):
+        """Return how often each key was written successfully."""
         outcomes = self.world.committed.model.outcomes
-        return Counter(key for at, (_, table, key, *_) in self.log().items() if table and not outcomes[at])
+        return Counter(
+            key
+            for index, (_, table, key, *_) in self.log().items()
+            if table and outcomes[index] == Outcome.APPLIED
+        )
 
     def evict_all_sessions(self):
+        """Open so many sessions that the store drops all earlier ones."""
         process, node = self.leader.running
-        self.together(process.call(node.write(command.encode_open())) for _ in range(SESSIONS_MAX))
+        self.run_concurrently(process.call(node.write(command.encode_open())) for _ in range(SESSIONS_MAX))
 
 
 def configure(*arguments):
@@ -77,6 +96,7 @@ def configure(*arguments):
 
 @pytest.fixture
 def site(request, monkeypatch):
+    """A simulated cluster with the short timers above, and a limit of 64 bytes on keys."""
     for name, seconds in {"IDLE_S": IDLE_S, "OPENINGS_WINDOW_S": IDLE_S, "RENEWAL_S": RENEWAL_S}.items():
         monkeypatch.setattr(named_writes, name, seconds)
     with World(request.node.name, configure=configure) as world:
@@ -84,39 +104,55 @@ def site(request, monkeypatch):
 
 
 def test_a_long_run_renews_its_session_and_an_idle_one_ends(site):
-    [first] = set(site.writers(*["job"] * 16))
-    assert (first.name, site.openings()) == ("job", 1)
+    [first] = set(site.write_as(*["job"] * 16))
+    assert first.name == "job"
+    assert site.count_openings() == 1
+
+    # The run continues for longer than RENEWAL_S, so it moves to a second session.
     for _ in range(4):
         site.run(asyncio.sleep(0.9 * IDLE_S))
-        assert site.writers("job", "job") == [first, first]
-    assert site.openings() == len(set(map(command.session_in, site.log().values())) - {0}) == 2
+        assert site.write_as("job", "job") == [first, first]
+    sessions = set(map(command.session_in, site.log().values())) - {NO_SESSION}
+    assert len(sessions) == 2
+    assert site.count_openings() == 2
+
+    # After an idle period, the same name starts a new run.
     site.run(asyncio.sleep(IDLE_S))
-    [second] = site.writers("job")
+    [second] = site.write_as("job")
     assert second.name == "job"
     assert second.run > first.run
 
 
 def test_a_live_name_is_never_displaced_and_an_idle_one_frees_its_place(site):
     names = [f"job {number}" for number in range(NAMES_MAX)]
-    writers = site.writers(*names)
-    assert [writer.name for writer in writers] == names
+    known_writers = site.write_as(*names)
+    assert [writer.name for writer in known_writers] == names
+
+    # While all names are in use, a further writer stays anonymous.
     for _ in range(2):  # The second time, further openings would be allowed.
         site.run(asyncio.sleep(0.6 * IDLE_S))
-        assert site.writers("late", *names) == [None, *writers]
+        assert site.write_as("late", *names) == [None, *known_writers]
+
+    # Once they are idle, it gets its name.
     site.run(asyncio.sleep(IDLE_S))
-    assert site.writers("late")[0].name == "late"
+    assert site.write_as("late")[0].name == "late"
 
 
 def test_an_evicted_session_is_replaced_within_the_limit_on_openings(site):
-    first, second, *_ = site.writers(*map(str, range(OPENINGS_MAX - 1)))
+    # Leave one opening, and let the store forget all sessions.
+    first, second, *_ = site.write_as(*map(str, range(OPENINGS_MAX - 1)))
     site.evict_all_sessions()
-    assert site.writers(*["0"] * 16) == [first] * 16
-    assert site.writers("1") == [None]
-    assert site.openings() == SESSIONS_MAX + OPENINGS_MAX
+
+    # Writer "0" uses the last opening, so writer "1" stays anonymous. Each write is applied once.
+    assert site.write_as(*["0"] * 16) == [first] * 16
+    assert site.write_as("1") == [None]
+    assert site.count_openings() == SESSIONS_MAX + OPENINGS_MAX
     assert site.applied_keys() == {"k": OPENINGS_MAX + 16}
+
+    # After the window for openings has passed, writer "1" continues its run.
     for _ in range(2):
         site.run(asyncio.sleep(0.6 * IDLE_S))
-        [latest] = site.writers("1")
+        [latest] = site.write_as("1")
     assert latest == second
 
 
@@ -127,14 +163,16 @@ def test_a_write_that_many_others_overtook_is_resent_and_applied_once(site):
         await asyncio.sleep(number / 2000)
         await site.write("job", str(number))
 
-    site.writers("job")
+    site.write_as("job")
     site.world.crash(site.leader)
     site.run(asyncio.sleep(0.2))
+
     count = 8 * SESSION_SERIALS_MAX
-    site.together(map(write_later, range(count)))
+    site.run_concurrently(map(write_later, range(count)))
+
     assert Outcome.SERIAL_FORGOTTEN in site.world.committed.model.outcomes.values()
     assert site.applied_keys() == dict.fromkeys(["k", *map(str, range(count))], 1)
-    assert site.openings() == 1
+    assert site.count_openings() == 1
 
 
 def test_refused_writes_use_up_no_openings(site):
@@ -142,18 +180,24 @@ def test_refused_writes_use_up_no_openings(site):
     for number in range(OPENINGS_MAX + 1):
         with pytest.raises(BadInput):
             site.run(site.write(f"job {number}", key="too long" * 10))
+
     site.run(process.call(node.pause_writes()))
     for _ in range(OPENINGS_MAX + 1):
         with pytest.raises(Paused):
             site.run(site.write("job"))
+
     site.run(process.call(node.resume_writes()))
-    assert site.openings() == 0
-    assert site.writers("job")[0].name == "job"
+    assert site.count_openings() == 0
+    assert site.write_as("job")[0].name == "job"
 
 
 def test_a_name_above_the_limit_on_keys_is_tried_once(site):
-    assert [site.writers("x" * 100) for _ in range(3)] == [[None]] * 3
-    assert site.openings() == 1
+    name_above_the_limit = "x" * 100
+
+    for _ in range(3):
+        assert site.write_as(name_above_the_limit) == [None]
+
+    assert site.count_openings() == 1
 
 
 def test_a_name_does_not_prolong_the_wait_for_a_leader(site):
@@ -161,6 +205,7 @@ def test_a_name_does_not_prolong_the_wait_for_a_leader(site):
         if machine is not site.follower:
             site.world.crash(machine)
     site.run(asyncio.sleep(2))
+
     for timeout_s in (1.0, 60.0):
         begun_s = site.world.loop.time()
         with pytest.raises(Unavailable):
@@ -170,30 +215,34 @@ def test_a_name_does_not_prolong_the_wait_for_a_leader(site):
 
 @pytest.mark.parametrize("seed", range(2))
 def test_no_write_is_applied_twice_while_leaders_crash(site, seed):
-    world, random = site.world, site.world.random("writers")
-    allowed = {}
+    world = site.world
+    random = world.random("writers")
+    # For each key, how often it may be applied: once if acknowledged, never if refused, and otherwise either.
+    allowed_counts = {}
 
     async def client(number):
         for step in range(100):
             key = f"{number}/{step}"
             machine = random.choice([machine for machine in world.machines if machine.node is not None])
-            allowed[key] = (0, 1)
+            allowed_counts[key] = (0, 1)
             try:
                 with suppress(OutcomeUnknown, ProcessDied):
                     await site.write(f"job {step // 10}", key, machine, random.choice((0.02, 2.0)))
-                    allowed[key] = (1,)
+                    allowed_counts[key] = (1,)
             except NeumannError:
-                allowed[key] = (0,)
+                allowed_counts[key] = (0,)
 
     async def crash_leaders():
         for _ in range(4):
             await asyncio.sleep(random.uniform(0.05, 0.3))
             await world.until(lambda: world.leader() is not None, LIMIT_S, "a leader")
-            world.crash(leader := world.leading())
+            leader = world.leading()
+            world.crash(leader)
             await world.start(leader)
 
-    site.together([crash_leaders(), *map(client, range(6))])
+    site.run_concurrently([crash_leaders(), *map(client, range(6))])
     site.run(world.until(world.is_converged, LIMIT_S, "all replicas equal"))
+
     applied = site.applied_keys()
-    assert [key for key, counts in allowed.items() if applied[key] not in counts] == []
-    assert {(0, 1), (1,)} <= set(allowed.values())
+    assert [key for key, counts in allowed_counts.items() if applied[key] not in counts] == []
+    assert {(0, 1), (1,)} <= set(allowed_counts.values()), "both unknown and acknowledged outcomes occurred"

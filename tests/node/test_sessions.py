@@ -1,4 +1,9 @@
-"""Client sessions on real nodes, after a restart and on a node that has joined."""
+"""A retried write gets its original response: after a restart, on a new leader, and while writes are refused.
+
+`encode_open()` opens a session, whose id is the index of that entry. `with_session(command, session, serial)`
+numbers a write, so that the node recognizes its retry. `node.write` returns (index, outcome). The nodes are
+real, and run in this process.
+"""
 
 from __future__ import annotations
 
@@ -31,101 +36,129 @@ from tests.support.polling import until
 pytestmark = pytest.mark.integration
 
 
+async def assert_last_written_by(node: Node, key: str, response: tuple[int, int]) -> None:
+    """Assert that the row's revision is the index in this response, so no retry has written it again."""
+    index, _ = response
+    row = await node.get("t", key)
+    assert row is not None
+    assert row[1] == index
+
+
 async def test_a_session_is_known_after_a_restart(tmp_path: Path) -> None:
-    """From the snapshot's manifest, and from the log after it."""
+    """One response is recovered from the snapshot's manifest, and the other from the log after it."""
     config = config_of(tmp_path)
     async with one_node(config) as node:
         session, _ = await node.write(encode_open())
-        before = await node.write(with_session(put("a"), session, 1))
+        before_snapshot = await node.write(with_session(put("a"), session, 1))
         await node.snapshot()
-        behind = await node.write(with_session(put("b"), session, 2))
+        after_snapshot = await node.write(with_session(put("b"), session, 2))
+
     async with one_node(config) as node:
-        assert await node.write(with_session(put("b"), session, 2)) == behind
-        assert await node.write(with_session(put("a"), session, 1)) == before
-        assert (await node.write(with_session(put("c"), session, 3)))[1] == Outcome.APPLIED
-        row = await node.get("t", "a")
-        assert row is not None
-        assert row[1] == before[0]
+        assert await node.write(with_session(put("b"), session, 2)) == after_snapshot
+        assert await node.write(with_session(put("a"), session, 1)) == before_snapshot
+        _, outcome = await node.write(with_session(put("c"), session, 3))
+        assert outcome == Outcome.APPLIED
+
+        await assert_last_written_by(node, "a", before_snapshot)
 
 
 async def test_a_joined_node_that_leads_answers_retries_as_before(tmp_path: Path) -> None:
     running = [await start(config) for config in configs_of(tmp_path, 3)]
     try:
         await until(lambda: is_formed(running), "three voters")
-        leading = next(one.node for one in running if leads(one.node))
-        position = next(i for i, one in enumerate(running) if not leads(one.node))
+        leader = next(member.node for member in running if leads(member.node))
+
+        # A follower loses its disk.
+        position = next(i for i, member in enumerate(running) if not leads(member.node))
         config = running[position].node.config
         await running[position].stop()
         shutil.rmtree(config.node.data_dir)
-        session, _ = await leading.write(encode_open())
-        result = await leading.write(with_session(put("a"), session, 1))
-        await write_rows(leading, range(50))
-        made = await leading.snapshot()
+
+        # The leader applies a write in a session, and takes a snapshot.
+        session, _ = await leader.write(encode_open())
+        first_response = await leader.write(with_session(put("a"), session, 1))
+        await write_rows(leader, range(50))
+        snapshot = await leader.snapshot()
+
+        # The follower joins again, and learns of the session from that snapshot.
         running[position] = await start(config)
         joiner = running[position].node
-        await until(lambda: snapshot_index(joiner) >= made["index"], "it has the snapshot")
+        await until(lambda: snapshot_index(joiner) >= snapshot["index"], "it has the snapshot")
         assert joiner.replica is not None
         assert joiner.replica.manifest.sessions
-        await until(lambda: votes(joiner, leading), "it votes in its own place")
+        await until(lambda: is_current_voter(joiner, leader), "it votes in its own place")
+
+        # As the leader, it recognizes the retry.
         suspend_election_timeouts(running)
-        await leading.leader_transfer(config.node.id)
+        await leader.leader_transfer(config.node.id)
         await until(lambda: leads(joiner), "the joiner leads")
-        assert await joiner.write(with_session(put("a"), session, 1)) == result
+        assert await joiner.write(with_session(put("a"), session, 1)) == first_response
     finally:
-        await asyncio.gather(*(one.stop() for one in running))
+        await asyncio.gather(*(member.stop() for member in running))
 
 
 def snapshot_index(node: Node) -> int:
-    """The index of the node's newest snapshot."""
+    """Return the index of the node's newest snapshot, or 0 if it has no state yet."""
     return node.replica.manifest.point.index if node.replica is not None else 0
 
 
-def votes(node: Node, leading: Node) -> bool:
-    """Whether the node is a voter with its present storage, and has caught up with the leader."""
-    if node.replica is None or leading.replica is None:
+def is_current_voter(node: Node, leader: Node) -> bool:
+    """Return whether the node is a voter with its present storage, and has caught up with the leader."""
+    if node.replica is None or leader.replica is None:
         return False
-    own = node.replica.identity
-    known = leading.replica.raft.configuration.member(own.node_id)
-    is_voter = known is not None and (known.storage_id, known.role) == (own.storage_id, VOTER)
-    return is_voter and node.applied_index == leading.applied_index
+    identity = node.replica.identity
+    entry = leader.replica.raft.configuration.member(identity.node_id)
+    is_voter = entry is not None and (entry.storage_id, entry.role) == (identity.storage_id, VOTER)
+    return is_voter and node.applied_index == leader.applied_index
 
 
 async def test_a_retry_is_answered_during_a_pause_a_full_disk_and_back_pressure(tmp_path: Path) -> None:
-    """Bug: a client had not heard the answer to a write that was applied. Its retry was refused as "paused"
-    or "full", so the client took the write for one that was not done."""
+    """Bug: a client had not received the response to a write that was applied. Its retry was refused as
+    "paused" or "full", so the client concluded that the write was not done.
+    """
     async with one_node(config_of(tmp_path)) as node:
         replica = node.replica
         assert replica is not None
-        session, _ = await node.write(encode_open())
-        raw = with_session(put("a"), session, 1)
-        result = await node.write(raw)
-        failed = await node.write(with_session(encode_put("t", "a", pack_value(2), (ABSENT,)), session, 2))
-        new = with_session(put("b"), session, 3)
 
-        async def is_answered(refusal: type[NeumannError]) -> None:
-            assert await node.write(raw) == result
+        # One write of the session is applied, one fails its condition, and a third is not sent yet.
+        session, _ = await node.write(encode_open())
+        applied_write = with_session(put("a"), session, 1)
+        first_response = await node.write(applied_write)
+        failed_response = await node.write(
+            with_session(encode_put("t", "a", pack_value(2), (ABSENT,)), session, 2)
+        )
+        new_write = with_session(put("b"), session, 3)
+
+        async def assert_only_retries_are_answered(refusal: type[NeumannError]) -> None:
+            assert await node.write(applied_write) == first_response
             repeated = with_session(encode_put("t", "a", pack_value(2), (ABSENT,)), session, 2)
-            assert await node.write(repeated) == failed
-            assert failed[1] == Outcome.CONDITION_FAILED
-            for other in (new, put("b")):
+            assert await node.write(repeated) == failed_response
+            assert failed_response[1] == Outcome.CONDITION_FAILED
+            for other in (new_write, put("b")):
                 with pytest.raises(refusal):
                     await node.write(other)
 
+        # Writes are paused.
         await node.pause_writes(max_s=60)
-        await is_answered(Paused)
+        await assert_only_retries_are_answered(Paused)
         await node.resume_writes()
+
+        # The disk is full.
         replica.space.stop()
         replica.space.refusal = DiskFull("no room")
-        await is_answered(DiskFull)
+        await assert_only_retries_are_answered(DiskFull)
         replica.space.refusal = None
+
+        # The limit on unanswered bytes is reached.
         replica.proposer._unanswered_bytes_max = 1
         replica.proposer._unanswered_bytes += 1
-        await is_answered(BackPressure)
+        await assert_only_retries_are_answered(BackPressure)
         replica.proposer._unanswered_bytes -= 1
-        assert (await node.write(new))[1] == Outcome.APPLIED
-        row = await node.get("t", "a")
-        assert row is not None
-        assert row[1] == result[0]
+
+        # The refused write succeeds now, and no retry was applied.
+        _, outcome = await node.write(new_write)
+        assert outcome == Outcome.APPLIED
+        await assert_last_written_by(node, "a", first_response)
 
 
 async def test_several_retries_at_once_get_their_own_answers(tmp_path: Path) -> None:
@@ -133,16 +166,20 @@ async def test_several_retries_at_once_get_their_own_answers(tmp_path: Path) -> 
         session, _ = await node.write(encode_open())
         first = await node.write(with_session(put("a"), session, 1))
         await node.pause_writes(max_s=60)
+
+        new_id, retry_id, malformed_id = 7, 8, 9
+        commands = (put("x"), with_session(put("a"), session, 1), b"\x90")
         sink = _Answers()
-        node.submit_writes(sink, (7, 8, 9), (put("x"), with_session(put("a"), session, 1), b"\x90"))
+        node.submit_writes(sink, (new_id, retry_id, malformed_id), commands)
         await until(lambda: len(sink.result) == 3, "all are answered")
-        assert sink.result[8] == first
-        assert isinstance(sink.result[7], Paused)
-        assert isinstance(sink.result[9], Paused)
+
+        assert sink.result[retry_id] == first
+        assert isinstance(sink.result[new_id], Paused)
+        assert isinstance(sink.result[malformed_id], Paused)
 
 
 class _Answers(FutureSink):
-    """The answers by call id."""
+    """Collects the response or error of each submitted write, by call id."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""A leader whose own removal is never committed."""
+"""Puts a simulated leader into the state in which its own removal is proposed, but never committed."""
 
 import asyncio
 
@@ -9,7 +9,10 @@ from tests.sim.machine import Machine
 
 
 async def begin_own_removal(removed: Machine) -> None:
-    """Only heartbeats reach the remaining voters, so the removed node keeps leading."""
+    """Let this leader propose its own removal, and withhold the entry from the other voters.
+
+    Its heartbeats still reach them, so it keeps leading.
+    """
     process, node = removed.running
     send = node.replica.peers.send
 
@@ -18,6 +21,7 @@ async def begin_own_removal(removed: Machine) -> None:
             send(node_id, message)
 
     node.replica.peers.send = send_no_entries
+
     with pytest.raises(TimeoutError):
         await process.call(asyncio.wait_for(node.member_remove(removed.name), 1.0))
     assert node.replica.leads

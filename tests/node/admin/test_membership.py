@@ -1,4 +1,12 @@
-"""Membership on real nodes: votes belong to a storage; replacement, removal, promotion and transfer."""
+"""A vote belongs to one disk of a node, and a node that has lost its disk takes its old place safely.
+
+A "storage" is a node's data directory, which has its own `storage_id`. A node that returns with an empty disk
+is the "successor" of its old storage. Once it has caught up, the leader replaces the old storage in two
+entries: the first makes the successor a learner, and the second a voter.
+
+`cluster` runs three real nodes in this process, each as a `Running` with its `node`. `rounds(replica)` waits
+until the leader has checked several times whether a membership change is due.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +27,7 @@ from neumann.format import message as message_format
 from neumann.format import special
 from neumann.format.frame import Kind
 from neumann.format.ids import Configuration
-from neumann.format.ids import Member as Line
+from neumann.format.ids import Member as MemberEntry
 from neumann.format.message import Envelope, VoteReply, VoteRequest
 from neumann.node import leader_operations
 from neumann.node.replica.membership import Membership
@@ -45,34 +53,35 @@ pytestmark = pytest.mark.integration
 
 
 def _leader(running: list[Running]) -> Running:
-    return next(one for one in running if leads(one.node))
+    return next(server for server in running if leads(server.node))
 
 
-def _replica_of(one: Running) -> Replica:
-    assert one.node.replica is not None
-    return one.node.replica
+def _replica_of(server: Running) -> Replica:
+    assert server.node.replica is not None
+    return server.node.replica
 
 
 def _follower(running: list[Running]) -> Running:
-    return next(one for one in running if one is not _leader(running))
+    return next(server for server in running if server is not _leader(running))
 
 
-def _verdict(one: Running) -> tuple[str, str]:
-    report = verdict(_replica_of(one), None)
+def _verdict(server: Running) -> tuple[str, str]:
+    """Return the verdict of the node's status, and its reason."""
+    report = verdict(_replica_of(server), None)
     return report.verdict, report.reason
 
 
-def _storage(one: Running) -> bytes:
-    return _replica_of(one).identity.storage_id
+def _storage_id(server: Running) -> bytes:
+    return _replica_of(server).identity.storage_id
 
 
-def _is_named(one: Running, running: list[Running], role: str = "voter") -> bool:
-    """Whether the leader's configuration has this node in that role, with its present storage."""
+def _has_role(server: Running, running: list[Running], role: str = "voter") -> bool:
+    """Return whether the leader's configuration has this node in that role, with its present storage."""
     leading = [other for other in running if leads(other.node)]
-    if not leading or one.node.replica is None:
+    if not leading or server.node.replica is None:
         return False
-    named = _replica_of(leading[0]).raft.configuration.member(one.node.config.node.id)
-    return named is not None and named.role == role and named.storage_id == _storage(one)
+    entry = _replica_of(leading[0]).raft.configuration.member(server.node.config.node.id)
+    return entry is not None and entry.role == role and entry.storage_id == _storage_id(server)
 
 
 async def test_two_storages_of_one_node_id_do_not_both_get_a_vote(tmp_path: Path) -> None:
@@ -80,82 +89,98 @@ async def test_two_storages_of_one_node_id_do_not_both_get_a_vote(tmp_path: Path
     the same term as its successor."""
     async with one_node(config_of(tmp_path)) as node:
         assert node.replica is not None
-        own, raft = node.replica.identity, node.replica.raft
-        request = VoteRequest(raft.term + 5, raft.last.index + 1000, raft.term + 4, False, True)
+        identity = node.replica.identity
+        raft = node.replica.raft
+        old_disk, new_disk = b"old" + bytes(13), b"new" + bytes(13)
+
+        # Both disks of n2 request a vote in the same later term, with a log that is far ahead.
+        request = VoteRequest(raft.term + 5, raft.last.index + 1000, raft.term + 4, pre=False, transfer=True)
         answers: list[bytes] = []
-        for storage_id in (b"old" + bytes(13), b"new" + bytes(13)):
-            envelope = Envelope(own.cluster_id, own.timeline, "n2", storage_id, request)
+        for storage_id in (old_disk, new_disk):
+            envelope = Envelope(identity.cluster_id, identity.timeline, "n2", storage_id, request)
             node.replica.peers.on_message(message_format.encode(envelope), answers.append)
         await until(lambda: len(answers) == 2, "two answers")
+
+        # Only the first request is granted.
         replies = [message_format.decode(payload).message for payload in answers]
         assert replies == [
-            VoteReply(request.term, True, False, b"old" + bytes(13)),
-            VoteReply(request.term, False, False, b"new" + bytes(13)),
+            VoteReply(request.term, True, False, old_disk),
+            VoteReply(request.term, False, False, new_disk),
         ]
 
 
 async def test_a_voter_with_an_empty_disk_takes_its_old_place(tmp_path: Path) -> None:
-    """Bug: it was refused for ever, because its node id belonged to a voter, and its storage to nobody."""
+    """Bug: it was refused forever, because its node id belonged to a voter, and its storage to no member."""
     async with cluster(tmp_path) as running:
+        # A follower loses its disk, and the leader reports it as missing.
         leader, lost = _leader(running), _follower(running)
         await write_rows(leader.node, range(50))
-        config, old = lost.node.config, _storage(lost)
+        config, old_storage_id = lost.node.config, _storage_id(lost)
         running.remove(lost)
         await lost.stop()
         shutil.rmtree(config.node.data_dir)
         raft = _replica_of(leader).raft
-        before = raft.configuration_index
+        configuration_index_before = raft.configuration_index
         # After a stall of this process, the leader briefly misses the other follower too.
         reason = f"no recent contact with {config.node.id}; tolerates the loss of 0 of 3 nodes"
         await until(lambda: _verdict(leader) == ("DEGRADED", reason), "only that one is missed")
-        assert [one.step for one in verdict(_replica_of(leader), None).problems] == ["contact"]
-        again = await start(config)
-        running.append(again)
-        await until(lambda: again.node.replica is not None, "it has joined")
-        named = raft.configuration.member(config.node.id)
-        assert named is not None and (named.storage_id, named.role) == (old, "voter"), (
-            "not before it caught up"
-        )
+        assert [problem.step for problem in verdict(_replica_of(leader), None).problems] == ["contact"]
+
+        # It returns empty. The old storage stays the voter until the new one has caught up.
+        successor = await start(config)
+        running.append(successor)
+        await until(lambda: successor.node.replica is not None, "it has joined")
+        entry = raft.configuration.member(config.node.id)
+        assert entry is not None, "not before it caught up"
+        assert (entry.storage_id, entry.role) == (old_storage_id, "voter"), "not before it caught up"
+
+        # The new storage becomes a learner and then a voter, and the cluster is safe again.
         await write_rows(leader.node, range(50, 60))
-        await until(lambda: _is_named(again, running), "it votes with its new storage")
+        await until(lambda: _has_role(successor, running), "it votes with its new storage")
         assert is_formed(running)
         await until(lambda: _verdict(leader)[0] == "SAFE", "nothing is missed")
         assert _verdict(leader)[1] == "tolerates the loss of 1 of 3 nodes"
-        changes = _configurations(_replica_of(leader), before)
-        assert [c.member(config.node.id)[1:] for c in changes if c.member(config.node.id)] == [  # type: ignore[index]
-            (_storage(again), config.node.listen, "learner"),
-            (_storage(again), config.node.listen, "voter"),
+        changes = _configurations_after(_replica_of(leader), configuration_index_before)
+        entries = filter(None, (change.member(config.node.id) for change in changes))
+        assert [(entry.storage_id, entry.address, entry.role) for entry in entries] == [
+            (_storage_id(successor), config.node.listen, "learner"),
+            (_storage_id(successor), config.node.listen, "voter"),
         ]
-        other = next(one for one in running if one not in (leader, again))
+
+        # Its vote counts: the cluster continues without the other follower.
+        other = next(server for server in running if server not in (leader, successor))
         running.remove(other)
         await other.stop()
-        await until(lambda: any(leads(one.node) for one in running), "its vote is one of a majority")
+        await until(lambda: any(leads(server.node) for server in running), "its vote is one of a majority")
         await write_rows(_leader(running).node, range(60, 70))
-        assert await keys_of(again.node) == [f"{n:05d}" for n in range(70)]
+        assert await keys_of(successor.node) == [f"{n:05d}" for n in range(70)]
 
 
 @contextlib.asynccontextmanager
-async def _a_disk_lost(tmp_path: Path) -> AsyncIterator[tuple[list[Running], Config]]:
-    """Three voters without auto_promote. The third is stopped and has lost its disk. Yields the other two,
-    the leader first, and the configuration of the third. Nodes that the test adds to the list are stopped
-    too."""
+async def _cluster_with_a_lost_disk(tmp_path: Path) -> AsyncIterator[tuple[list[Running], Config]]:
+    """Run three voters without auto_promote, of which the third is stopped and has lost its disk.
+
+    Yields a list of the other two, the leader first, and the configuration of the third. Nodes that the test
+    adds to the list are stopped too.
+    """
     configs = [replace(c, raft=replace(c.raft, auto_promote=False)) for c in configs_of(tmp_path, 3)]
     running = [await start(config) for config in configs]
     try:
         leader, other, lost = running
         await until(
-            lambda: all(one.node.replica for one in running) and leads(leader.node), "all are members"
+            lambda: all(server.node.replica for server in running) and leads(leader.node), "all are members"
         )
         for node_id in (other.node.config.node.id, lost.node.config.node.id):
-            await until(partial(_replica_of(leader).membership.has_caught_up, node_id), "it has all")
+            await until(partial(_replica_of(leader).membership.has_caught_up, node_id), "it has caught up")
             await leader.node.member_promote(node_id)
+
         running.remove(lost)
         await lost.stop()
         shutil.rmtree(lost.node.config.node.data_dir)
         yield running, lost.node.config
     finally:
-        for one in running:
-            await one.stop()
+        for server in running:
+            await server.stop()
 
 
 async def test_a_successor_that_was_silent_for_a_moment_becomes_a_voter(
@@ -163,33 +188,42 @@ async def test_a_successor_that_was_silent_for_a_moment_becomes_a_voter(
 ) -> None:
     """Bug: a replacement takes two entries. If the successor was silent when the first one was committed, the
     second one never came. Without auto_promote the voter that had lost its disk stayed a learner."""
-    async with _a_disk_lost(tmp_path) as (running, lost):
-        replica, silent = _replica_of(running[0]), [True]
+    async with _cluster_with_a_lost_disk(tmp_path) as (running, lost_config):
+        replica = _replica_of(running[0])
         has_caught_up = replica.membership.has_caught_up
+        was_silent = False
 
-        def first_not(node_id: str) -> bool:
-            is_learner = node_id in replica.raft.configuration.learners
-            return not (is_learner and silent and silent.pop()) and has_caught_up(node_id)
+        def silent_once_as_learner(node_id: str) -> bool:
+            nonlocal was_silent
+            if node_id in replica.raft.configuration.learners and not was_silent:
+                was_silent = True
+                return False
+            return has_caught_up(node_id)
 
-        monkeypatch.setattr(replica.membership, "has_caught_up", first_not)
-        again = await start(lost)
-        running.append(again)
-        await until(lambda: _is_named(again, running), "it votes with its new storage")
-        assert not silent
+        monkeypatch.setattr(replica.membership, "has_caught_up", silent_once_as_learner)
+
+        successor = await start(lost_config)
+        running.append(successor)
+        await until(lambda: _has_role(successor, running), "it votes with its new storage")
+
+        assert was_silent
 
 
 async def test_a_new_leader_finishes_a_replacement(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: only the leader's memory held which voter was being replaced. After a change of leader between the
     two entries, the second one never came without auto_promote, and the cluster had a voter less."""
-    async with _a_disk_lost(tmp_path) as (running, lost):
+    async with _cluster_with_a_lost_disk(tmp_path) as (running, lost_config):
         leader, other = running
+        # The first leader never proposes the second entry.
         monkeypatch.setattr(_replica_of(leader).membership, "_finish_replacement", lambda: False)
-        again = await start(lost)
-        running.append(again)
-        await until(lambda: _is_named(again, running, "learner"), "the first entry")
+        successor = await start(lost_config)
+        running.append(successor)
+        await until(lambda: _has_role(successor, running, "learner"), "the first entry")
+
         suspend_election_timeouts(running)
         await leader.node.leader_transfer(other.node.config.node.id)
-        await until(lambda: _is_named(again, running), "it votes with its new storage")
+        await until(lambda: _has_role(successor, running), "it votes with its new storage")
+
         assert leads(other.node)
         assert not _replica_of(other).raft.configuration.replaced
 
@@ -197,31 +231,36 @@ async def test_a_new_leader_finishes_a_replacement(tmp_path: Path, monkeypatch: 
 def test_a_second_replacement_does_not_end_the_first(tmp_path: Path) -> None:
     """Bug: only the latest replacement was remembered. If the successor of the one before was silent just
     then, it stayed a learner."""
+    # Run only the leader's `Membership`, on stubs. `proposed` collects its configurations.
     names = ("n1", "n2", "n3")
-    members = tuple(Line(name, name.encode() * 8, f"{name}:1", "voter") for name in names)
+    members = tuple(MemberEntry(name, name.encode() * 8, f"{name}:1", "voter") for name in names)
     raft = SimpleNamespace(
         node_id="n1", configuration=Configuration(members), configuration_pending=False, commit_index=0
     )
     proposed: list[Configuration] = []
     config = config_of(tmp_path)
-    only_asked = replace(config, raft=replace(config.raft, auto_promote=False))
-    context = SimpleNamespace(config=only_asked, env=SimpleNamespace(clock=RealClock()), raft=raft)
+    without_auto_promote = replace(config, raft=replace(config.raft, auto_promote=False))
+    context = SimpleNamespace(config=without_auto_promote, env=SimpleNamespace(clock=RealClock()), raft=raft)
     membership = Membership(
         cast(Any, context),
         cast(Any, SimpleNamespace(became_leader=lambda: None, successors={}, is_silent=lambda _: True)),
         cast(Any, SimpleNamespace(propose_now=proposed.append)),
     )
-    heard: set[str] = set()
-    membership.has_caught_up = heard.__contains__  # type: ignore[method-assign]
+    caught_up: set[str] = set()
+    membership.has_caught_up = caught_up.__contains__  # type: ignore[method-assign]
+
+    # Both followers are replaced, and their successors catch up in the opposite order.
     for name in ("n2", "n3"):
         raft.configuration = raft.configuration.replacing(name, b"new" + bytes(13))
     for name in ("n3", "n2"):
-        heard.add(name)
+        caught_up.add(name)
         membership.check()
         raft.configuration = proposed[-1]
     assert [c.voters for c in proposed] == [("n1", "n3"), names]
     assert raft.configuration.replaced == ()
-    heard.clear()
+
+    # Nothing is left to do, and removing a member also forgets its replacement.
+    caught_up.clear()
     membership.check()
     assert len(proposed) == 2
     assert raft.configuration.replacing("n2", b"x" * 16).without("n2").replaced == ()
@@ -229,14 +268,17 @@ def test_a_second_replacement_does_not_end_the_first(tmp_path: Path) -> None:
 
 async def test_a_storage_is_replaced_only_after_ten_silent_election_timeouts(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
-        leader, lost = _leader(running), _follower(running)
-        own = lost.node.config.node
-        announced = await leader.node.call("announce", [own.id, b"n" * 16, own.listen])
+        leader, follower = _leader(running), _follower(running)
+        voter_config = follower.node.config.node
+
+        # A new storage announces itself while the old one still responds, first at the same address.
+        announced = await leader.node.call("announce", [voter_config.id, b"n" * 16, voter_config.listen])
         assert not announced["accepted"]
         assert "silent" in announced["text"]
-        elsewhere = await leader.node.call("announce", [own.id, b"n" * 16, "127.0.0.1:1"])
+
+        elsewhere = await leader.node.call("announce", [voter_config.id, b"n" * 16, "127.0.0.1:1"])
         assert not elsewhere["accepted"]
-        assert own.listen in elsewhere["text"]
+        assert voter_config.listen in elsewhere["text"]
 
 
 async def test_a_disk_that_returns_before_its_successor_has_caught_up_stays_the_voter(
@@ -244,53 +286,61 @@ async def test_a_disk_that_returns_before_its_successor_has_caught_up_stays_the_
 ) -> None:
     """The cluster must keep what the old disk has until the new one has caught up."""
     async with cluster(tmp_path) as running:
+        # A follower's disk is moved away.
         leader, lost = _leader(running), _follower(running)
-        config, old = lost.node.config, _storage(lost)
+        config, old_storage_id = lost.node.config, _storage_id(lost)
         running.remove(lost)
         await lost.stop()
-        kept = tmp_path / "kept"
-        shutil.move(config.node.data_dir, kept)
+        old_disk = tmp_path / "kept"
+        shutil.move(config.node.data_dir, old_disk)
+
+        # Its successor joins, but never counts as caught up, so the old storage stays the voter.
         membership = _replica_of(leader).membership
-        membership._caught_up = lambda *_: False  # type: ignore[method-assign]  # for as long as we need
-        again = await start(config)
-        await until(lambda: again.node.replica is not None, "it has joined")
+        membership._caught_up = lambda *_: False  # type: ignore[method-assign]
+        successor = await start(config)
+        await until(lambda: successor.node.replica is not None, "it has joined")
         await until(lambda: config.node.id in _replica_of(leader).peers.successors, "it is served")
         await rounds(_replica_of(leader))
-        named = _replica_of(leader).raft.configuration.member(config.node.id)
-        assert named is not None and (named.storage_id, named.role) == (old, "voter"), "it has not caught up"
-        await again.stop()
+        entry = _replica_of(leader).raft.configuration.member(config.node.id)
+        assert entry is not None, "it has not caught up"
+        assert (entry.storage_id, entry.role) == (old_storage_id, "voter"), "it has not caught up"
+
+        # The old disk returns, and the leader forgets the successor.
+        await successor.stop()
         shutil.rmtree(config.node.data_dir)
-        shutil.move(kept, config.node.data_dir)
-        back = await start(config)
-        running.append(back)
-        await until(lambda: _is_named(back, running), "the old disk votes")
-        assert _storage(back) == old
+        shutil.move(old_disk, config.node.data_dir)
+        returned = await start(config)
+        running.append(returned)
+        await until(lambda: _has_role(returned, running), "the old disk votes")
+        assert _storage_id(returned) == old_storage_id
         await until(
             lambda: config.node.id not in _replica_of(leader).peers.successors, "no successor any more"
         )
         del membership._caught_up  # Any earlier, the successor's last report would count as caught up.
         await rounds(_replica_of(leader))
-        assert _is_named(back, running)
+        assert _has_role(returned, running)
 
 
-def _configurations(replica: Replica, after: int) -> list[Configuration]:
-    """The configurations in the log after this index."""
-    found = []
+def _configurations_after(replica: Replica, after: int) -> list[Configuration]:
+    """Return the configurations in the log after this index."""
+    configurations = []
     for frame in replica.wal.read_frames(after, replica.raft.last.index):
         if frame.header.kind is Kind.CONFIGURATION:
             entry = special.decode(frame)
             assert isinstance(entry, Configuration)
-            found.append(entry)
-    return found
+            configurations.append(entry)
+    return configurations
 
 
 async def test_a_node_that_joined_after_a_snapshot_is_not_named_as_its_holder(tmp_path: Path) -> None:
     """Bug: every member that reported a newer snapshot counted as a holder of the requested one. So the
-    answer to POST /admin/snapshot named a node that had joined after it with an empty disk."""
+    response to POST /admin/snapshot named a node that had joined after it with an empty disk."""
     async with cluster(tmp_path) as running:
         leader, lost = _leader(running), _follower(running)
         await write_rows(leader.node, range(20))
-        made = await leader.node.snapshot()
+        requested = await leader.node.snapshot()
+
+        # A follower loses its disk, and joins again from a newer snapshot.
         config = lost.node.config
         running.remove(lost)
         await lost.stop()
@@ -298,15 +348,19 @@ async def test_a_node_that_joined_after_a_snapshot_is_not_named_as_its_holder(tm
         await write_rows(leader.node, range(20, 40))
         newer = await leader.node.snapshot()
         running.append(await start(config))
-        await until(lambda: _is_named(running[-1], running), "it is a voter again")
-        replica, digest = _replica_of(leader), bytes.fromhex(made["digest"])
+        await until(lambda: _has_role(running[-1], running), "it is a voter again")
+        replica, digest = _replica_of(leader), bytes.fromhex(requested["digest"])
 
-        def newest(node_id: str) -> int:
+        def newest_snapshot_index(node_id: str) -> int:
             state = replica.peers.states.get(node_id)
             return state.status.snapshot_index if state is not None else 0
 
-        others = {one.node.config.node.id for one in running} - {leader.node.config.node.id}
-        await until(lambda: min(map(newest, others)) >= newer["index"], "all have told of a newer one")
+        others = {server.node.config.node.id for server in running} - {leader.node.config.node.id}
+        await until(
+            lambda: min(map(newest_snapshot_index, others)) >= newer["index"], "all have reported a newer one"
+        )
+
+        # Only the other follower has the requested snapshot.
         held: dict[str, bool] = {}
-        await leader_operations.find_holders(replica, made["index"], made["id"], digest, held)
+        await leader_operations.find_holders(replica, requested["index"], requested["id"], digest, held)
         assert held == {node_id: node_id != config.node.id for node_id in others}

@@ -1,4 +1,7 @@
-"""Writes that arrive while a pause is being committed keep their serials."""
+"""Writes that are refused while a pause is being committed can be retried under the same serial.
+
+A serial numbers a write within a client's session. `World` simulates a cluster of three machines.
+"""
 
 import asyncio
 
@@ -22,6 +25,7 @@ def test_a_write_that_follows_a_pause_succeeds_when_it_is_retried(event):
         commands = [with_session(put_command(serial), session, serial) for serial in range(1, 17)]
 
         async def pause_and_write():
+            """Send all writes just after the pause is proposed, and return their errors."""
             pausing = asyncio.create_task(node.pause_writes(max_s=1.0))
             while not node.replica.proposer.pending_specials:
                 await asyncio.sleep(0)
@@ -30,12 +34,17 @@ def test_a_write_that_follows_a_pause_succeeds_when_it_is_retried(event):
             _, *responses = await asyncio.gather(pausing, *map(node.write, commands), return_exceptions=True)
             return responses
 
+        # Each write gets a retryable refusal.
         refusal = Paused
         if event == "the leader is isolated":
-            world.network.isolate(leading.name, [one.name for one in world.machines if one is not leading])
+            world.network.isolate(leading.name, [m.name for m in world.machines if m is not leading])
             refusal = NeumannError
         responses = await process.call(pause_and_write())
-        assert all(isinstance(one, refusal) and one.http_status == 503 for one in responses), responses
+        for response in responses:
+            assert isinstance(response, refusal), responses
+            assert response.http_status == 503, responses
+
+        # After the pause has expired, each retry is applied.
         world.network.heal()
         await world.until(lambda: world.is_converged() and not node.replica.state.pause, LIMIT_S, "resumed")
         for command in commands:
