@@ -1,4 +1,12 @@
-"""The disks and peer reports from which a starting node decides."""
+"""Histories and peer reports for the tests of a starting node's decision.
+
+A history names a cluster and lists its timelines. A report is what a peer replies when it is probed.
+
+    OLD      timeline 1 of CLUSTER
+    NEW      timeline 2, restored from OLD at index 50
+    AUNT     another timeline 2, restored from OLD at index 60
+    FOREIGN  timeline 1 of the cluster OTHER
+"""
 
 from __future__ import annotations
 
@@ -7,23 +15,49 @@ from neumann.format.ids import Timeline
 from neumann.node.discovery.decision import Decision, decide
 from neumann.node.discovery.states import Data, DiskState, PeerReport
 
-CLUSTER, OTHER = b"c" * 16, b"o" * 16
-ROOT = HistoryRecord(Timeline(1, 11), None, 0, 0, 0, 0, 1, "bootstrap")
-CHILD = HistoryRecord(Timeline(2, 22), Timeline(1, 11), 50, 5, 10**9, 3, 2, "restore")
-SIBLING = HistoryRecord(Timeline(2, 33), Timeline(1, 11), 60, 6, 10**9, 3, 2, "restore")
-OLD, NEW = History(CLUSTER, (ROOT,)), History(CLUSTER, (ROOT, CHILD))
-AUNT, FOREIGN = History(CLUSTER, (ROOT, SIBLING)), History(OTHER, (ROOT,))
+CLUSTER = b"c" * 16
+OTHER = b"o" * 16
+ROOT = HistoryRecord(
+    Timeline(1, 11),
+    parent=None,
+    fork_index=0,
+    fork_time_ns=0,
+    base_index=0,
+    base_term=0,
+    time_ns=1,
+    reason="bootstrap",
+)
+CHILD = HistoryRecord(
+    Timeline(2, 22),
+    parent=ROOT.timeline,
+    fork_index=50,
+    fork_time_ns=5,
+    base_index=10**9,
+    base_term=3,
+    time_ns=2,
+    reason="restore",
+)
+SIBLING = CHILD._replace(timeline=Timeline(2, 33), fork_index=60, fork_time_ns=6)
+
+OLD = History(CLUSTER, (ROOT,))
+NEW = History(CLUSTER, (ROOT, CHILD))
+AUNT = History(CLUSTER, (ROOT, SIBLING))
+FOREIGN = History(OTHER, (ROOT,))
 ALL = frozenset({"n1", "n2", "n3"})
 
 
 def choose(
     on_disk: DiskState, *reports: PeerReport, bootstrap: bool = False, node_id: str = "n1"
 ) -> Decision:
+    """Return the decision of one node of n1, n2 and n3. A peer without a report is silent."""
     peers = {peer: f"{peer}:1" for peer in ALL - {node_id}}
-    return decide(on_disk, node_id, peers, {a.node_id: a for a in reports}, bootstrap=bootstrap)
+    return decide(
+        on_disk, node_id, peers, {report.node_id: report for report in reports}, bootstrap=bootstrap
+    )
 
 
 def leader(node_id: str = "n2", history: History = OLD, *, lists_us: bool = True) -> PeerReport:
+    """Return the report of a peer that leads. `lists_us` means that its `peers` has the probing node."""
     return PeerReport(
         node_id,
         has_member_state=True,
@@ -36,4 +70,5 @@ def leader(node_id: str = "n2", history: History = OLD, *, lists_us: bool = True
 
 
 def empty(node_id: str, data: Data | None = None) -> PeerReport:
+    """Return the report of a peer that is not a member, and has at most a snapshot (`data`)."""
     return PeerReport(node_id, data=data, peers=ALL, lists_us=True)

@@ -15,6 +15,7 @@ from tests.sim.world import World
 
 
 def simulate(script: Callable[[World], Coroutine[Any, Any, None]], *, has_tls: bool = True) -> None:
+    """Form a simulated cluster of three and run `script(world)`. With TLS, nodes admit only known members."""
     world = World("replaced")
 
     async def run() -> None:
@@ -33,25 +34,32 @@ def takes_writes(world: World, machine: Machine) -> bool:
 
 
 def has_ended(world: World, machine: Machine) -> bool:
+    """Return whether this machine's timeline is fenced."""
     replica = world.replica(machine)
     return replica is not None and replica.state.ended is not None
 
 
 async def take_snapshot(world: World) -> None:
+    """Take a snapshot, and give the followers a second to take theirs."""
     process, node = world.leading().running
     await process.call(node.snapshot())
     await asyncio.sleep(1)
 
 
 async def start_new_timeline(world: World, machine: Machine) -> None:
-    """As a restore does on a stopped machine that reaches no other. The rules of one timeline end here."""
-    for one in world.machines:
-        one.is_apart = one.is_stale = True
+    """Restore this stopped machine from its own snapshot, as if it reached no other node, and start it.
+
+    The simulation's checkers assume a single timeline, so they stop applying to all machines.
+    """
+    for unchecked in world.machines:
+        unchecked.is_apart = unchecked.is_stale = True
     await asyncio.sleep(3)
+
     process = machine.power_on()
     machine.disk.remove_tree(machine.paths.raft)
     voter = adopt.SoleVoter(machine.name, machine.address, machine.config.wal.segment_bytes_max)
     process.run(adopt.adopt, machine.env(process), machine.paths, voter, adopt.Fork("a restore"))
     machine.exit()
+
     await world.start(machine)
     await world.until(lambda: takes_writes(world, machine), LIMIT_S, "the new timeline serves")

@@ -1,4 +1,11 @@
-"""A restored node meets its old peers over links that work in one direction, or while they cannot commit."""
+"""A restored node meets its old peers over links that work in one direction, or while they cannot commit.
+
+One of the two timelines must then be fenced ("end"): the old one if it was inactive during the restore, and
+otherwise the restored one. The tests run in a simulated cluster, in which n1 is restored.
+
+`steps(remedy, node, holds)` parses a printed remedy into `Step`s, where `holds` evaluates its conditions. The
+step "type" runs a `neumann-admin` command.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +39,7 @@ LONG_S = 2.0 * fencing.LIMIT_ROUNDS
 
 
 def block(world: World, sources: list[Machine], targets: list[Machine]) -> None:
+    """Keep each source from opening connections to each target."""
     world.network.firewalls |= {(source.name, target.name) for source in sources for target in targets}
 
 
@@ -50,7 +58,7 @@ async def restore_n1(world: World, *, others_run: bool) -> None:
     await asyncio.sleep(3)
 
 
-async def old_leader(world: World) -> Machine:
+async def elect_old_leader(world: World) -> Machine:
     """Start the old nodes that are down, and return the one that they elect."""
     old = world.machines[1:]
     for machine in old:
@@ -58,13 +66,17 @@ async def old_leader(world: World) -> Machine:
             await world.start(machine)
 
     def leaders() -> list[Machine]:
-        return [one for one in old if (replica := world.replica(one)) and replica.raft.role == "leader"]
+        return [
+            candidate
+            for candidate in old
+            if (replica := world.replica(candidate)) and replica.raft.role == "leader"
+        ]
 
     await world.until(lambda: bool(leaders()), LIMIT_S, "the old nodes have a leader")
     return leaders()[0]
 
 
-async def expect(world: World, *, winner: Machine, loser: Machine) -> None:
+async def wait_for_fencing(world: World, *, winner: Machine, loser: Machine) -> None:
     await world.until(lambda: has_ended(world, loser), 3 * LONG_S, f"{loser.name} is fenced")
     await world.until(lambda: takes_writes(world, winner), LONG_S, f"{winner.name} takes writes")
 
@@ -77,7 +89,7 @@ def test_one_working_direction_decides(link: str, others_run: bool) -> None:
     async def script(world: World) -> None:
         n1, n2, n3 = world.machines
         await restore_n1(world, others_run=others_run)
-        leader = await old_leader(world)
+        leader = await elect_old_leader(world)
         follower = n3 if leader is n2 else n2
 
         links = {
@@ -89,7 +101,7 @@ def test_one_working_direction_decides(link: str, others_run: bool) -> None:
         world.network.firewalls.remove((source.name, target.name))
 
         winner, loser = (leader, n1) if others_run else (n1, leader)
-        await expect(world, winner=winner, loser=loser)
+        await wait_for_fencing(world, winner=winner, loser=loser)
 
     simulate(script)
 
@@ -104,11 +116,13 @@ def test_nodes_fenced_over_a_one_way_link_name_the_address_that_rejoin_needs() -
         n1, n2, n3 = world.machines
         reach_n1 = Step("start", ("n1",), n1.address)
         await restore_n1(world, others_run=False)
-        leader = await old_leader(world)
+        leader = await elect_old_leader(world)
         world.network.firewalls.remove((n1.name, leader.name))
-        await expect(world, winner=n1, loser=leader)
+        await wait_for_fencing(world, winner=n1, loser=leader)
         await asyncio.sleep(4)
 
+        # The fenced nodes cannot reach n1. Their remedy, and that of a refused rejoin, starts with its
+        # address.
         for process, node in (n2.running, n3.running):
             assert first_step(node.serving()[2]) == reach_n1
             with pytest.raises(RefusedByState) as refused:
@@ -116,12 +130,14 @@ def test_nodes_fenced_over_a_one_way_link_name_the_address_that_rejoin_needs() -
             assert first_step(refused.value.remedy) == reach_n1
             assert refused.value.detail["reason"] == "no_other_leader"
 
+        # So does the refusal of an offline rejoin.
         await n3.stop()
         command = n3.power_on()
         with pytest.raises(RefusedByState) as refused:
             await command.call(request_consent_offline(n3.env(command), n3.config))
         assert first_step(refused.value.remedy) == reach_n1
 
+        # Once they reach n1, the remedy is to rejoin, and that works.
         world.network.heal()
         await asyncio.sleep(6)
         process, node = n2.running
@@ -137,7 +153,9 @@ def test_a_restore_wins_although_it_refuses_the_certificate_of_the_old_leader() 
         n1, _, n3 = world.machines
         n4 = await replacing.replace_machine(world, n3)
         await restore_n1(world, others_run=False)
-        if (leader := await old_leader(world)) is not n4:
+
+        # The old nodes are led by n4, which was added after the restored node's `peers` was written.
+        if (leader := await elect_old_leader(world)) is not n4:
             await world.until(lambda: takes_writes(world, leader), LIMIT_S, "the old nodes serve")
             process, node = leader.running
             await process.call(node.leader_transfer(n4.name))
@@ -145,13 +163,16 @@ def test_a_restore_wins_although_it_refuses_the_certificate_of_the_old_leader() 
 
         world.network.heal()
 
-        await expect(world, winner=n1, loser=n4)
+        await wait_for_fencing(world, winner=n1, loser=n4)
 
     simulate(script)
 
 
 class SlowCommit:
-    """Keeps the leaders of the first timeline from settling until `release`, as a lagging voter does."""
+    """Keeps the leaders of the first timeline from settling until `release`, as a lagging voter does.
+
+    A leader is settled once it has committed and applied an entry of its term. Until then it cannot decide.
+    """
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._is_released = False
@@ -173,7 +194,7 @@ async def meet_before_a_commit(world: World, monkeypatch: pytest.MonkeyPatch) ->
     await restore_n1(world, others_run=False)
     commit = SlowCommit(monkeypatch)
     world.network.heal()
-    leader = await old_leader(world)
+    leader = await elect_old_leader(world)
     await asyncio.sleep(LONG_S)
     return leader, commit
 
@@ -186,7 +207,7 @@ def test_a_restore_waits_for_a_late_old_leader(monkeypatch: pytest.MonkeyPatch) 
 
         commit.release(leader)
 
-        await expect(world, winner=world.machines[0], loser=leader)
+        await wait_for_fencing(world, winner=world.machines[0], loser=leader)
 
     simulate(script)
 
@@ -195,6 +216,7 @@ def test_the_printed_step_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None
     async def script(world: World) -> None:
         n1, *old = world.machines
         await meet_before_a_commit(world, monkeypatch)
+
         serves, reason, remedy = n1.running[1].serving()
         assert not serves
         assert "active" not in reason
@@ -210,7 +232,7 @@ def test_the_printed_step_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_late_leader_does_not_end_for_a_timeline_that_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Bug: it acted on the reports from before its wait, so both timelines were fenced."""
+    """Bug: the old leader acted on the reports from before its wait, so both timelines were fenced."""
     # The restored node counts every round, as 0.14.0 does.
     monkeypatch.setattr(fencing, "_verdict_of_reports", lambda *_: fencing.Verdict.ACTIVE)
 
@@ -219,7 +241,7 @@ def test_a_late_leader_does_not_end_for_a_timeline_that_has_ended(monkeypatch: p
 
         commit.release(leader)
 
-        await expect(world, winner=leader, loser=world.machines[0])
+        await wait_for_fencing(world, winner=leader, loser=world.machines[0])
 
     simulate(script)
 
@@ -231,13 +253,20 @@ def test_only_the_history_of_a_node_that_the_leader_probes_fences_it(sender: str
         silent, running = (machine for machine in world.machines if machine is not leader)
         world.crash(silent)
         await asyncio.sleep(2)
+
+        # Forge the history of a restore that happened while this cluster was inactive.
         process, node = leader.running
-        own = node.replica.manifest.history
+        own_history = node.replica.manifest.history
         gap = node.replica.state.term_gaps[-1]
-        restore = own.records[-1]._replace(
-            timeline=Timeline(2, 2), parent=own.timeline, base_index=100, base_term=9, time_ns=gap.first_ns
+        restore = own_history.records[-1]._replace(
+            timeline=Timeline(2, 2),
+            parent=own_history.timeline,
+            base_index=100,
+            base_term=9,
+            time_ns=gap.first_ns,
         )
-        history = own.child(restore)
+        history = own_history.child(restore)
+
         name = {"running member": running.name, "unknown node": "n9"}.get(sender, silent.name)
 
         if sender == "other cluster":
@@ -247,6 +276,7 @@ def test_only_the_history_of_a_node_that_the_leader_probes_fences_it(sender: str
         else:
             await process.call(node.call(fencing.SEND_HISTORY, (name, encode(history), name)))
 
+        # Only the message from the silent member stops writes and ends the timeline.
         assert takes_writes(world, leader) == (sender != "silent member")
         await asyncio.sleep(4)
         assert has_ended(world, leader) == (sender == "silent member")

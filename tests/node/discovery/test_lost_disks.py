@@ -1,4 +1,8 @@
-"""All disks are lost, and the nodes start again by themselves with --bootstrap."""
+"""After all disks are lost, a node that restarts with --bootstrap must not create an empty cluster.
+
+It first checks whether its backup repository has backups. `node.serving()` returns (whether the node serves,
+the reason if it does not, the remedy).
+"""
 
 from __future__ import annotations
 
@@ -19,20 +23,24 @@ from tests.support.polling import until
 pytestmark = pytest.mark.integration
 
 
-def protected(root: Path, repo: Path) -> Config:
+def protected_config(root: Path, repo: Path) -> Config:
     return replace(config_of(root), backup=BackupConfig(repo=str(repo), protect=str(repo)))
 
 
 async def test_no_empty_cluster_begins_beside_the_backups_of_the_old_one(tmp_path: Path) -> None:
-    """Bug: it began, took writes, and the old cluster had to be brought back beside it."""
+    """Bug: it created one and took writes, and the old cluster then had to be restored beside it."""
+    # A history file counts as a backup. The name needs quoting in a shell.
     repo = tmp_path / "Bob's backups"
     (repo / "wal").mkdir(parents=True)
     (repo / "wal" / "00000001-51d0c3a29f5b7e11.history").write_bytes(b"x")
-    node = await Node.start(protected(tmp_path, repo), real_env(), bootstrap=True)
+
+    node = await Node.start(protected_config(tmp_path, repo), real_env(), bootstrap=True)
     try:
         await until(lambda: "has backups of a cluster" in node.serving()[1], "it waits")
+
+        _, _, remedy = node.serving()
         command = ["neumann-admin", "restore", "--repo", str(repo), "--until", "latest"]
-        assert shlex.split(node.serving()[2])[2:8] == command
+        assert shlex.split(remedy)[2:8] == command  # It follows the two words of the first step.
         assert not node.host.on_disk.has_member_state
     finally:
         await node.stop()
@@ -44,17 +52,18 @@ async def test_an_unreadable_repository_is_not_taken_for_an_empty_one(
     env: Env = real_env()
     can_read = False
 
-    def listed(path: str) -> list[str]:
+    def list_repository(path: str) -> list[str]:
         if not can_read:
             raise Unavailable("the network is down")
         return []
 
-    monkeypatch.setattr(env.backends, "list", listed)
+    monkeypatch.setattr(env.backends, "list", list_repository)
     monkeypatch.setattr("neumann.node.lifecycle.starter._REPOSITORY_RETRY_S", 0.05)
-    node = await Node.start(protected(tmp_path, tmp_path / "place"), env, bootstrap=True)
+    node = await Node.start(protected_config(tmp_path, tmp_path / "place"), env, bootstrap=True)
     try:
         await until(lambda: "can't be read" in node.serving()[1], "it waits")
+
         can_read = True
-        await until(lambda: leads(node), "it begins")
+        await until(lambda: leads(node), "it creates the cluster")
     finally:
         await node.stop()

@@ -1,4 +1,12 @@
-"""The judgment: who has most, what it costs to leave a state, and what is never advised."""
+"""The recovery advice after a loss of quorum: which node has the newest state, and what leaving a state
+costs.
+
+`NodeState(timeline, end)` describes one node's disk, where `end` is the (term, index) of its last entry. By
+default it is only a snapshot, and `NodeState()` is empty. `choose` returns the decision of a starting n1.
+
+The histories are OLD, its restores NEW and AUNT, which forked at the indexes 50 and 60, and FOREIGN, which
+belongs to another cluster. The own entries of a restored timeline begin after index 10**9.
+"""
 
 from __future__ import annotations
 
@@ -13,24 +21,27 @@ from neumann.node.discovery.states import DiskState, GivenUp, PeerReport
 from neumann.remedy import NodeFlags
 from tests.node.discovery.reports import AUNT, FOREIGN, NEW, OLD, choose, empty, leader
 
-MEMBER = NodeState(1, (3, 40), member=True, can_vote=True, data_dir="/d")
+MEMBER = NodeState(timeline=1, end=(3, 40), member=True, can_vote=True, data_dir="/d")
 
 
-def printed_steps(states, silent, repo):
+def printed_steps(states, silent, repo=""):
+    """Return the advice, given the states of the nodes that reply and the addresses of the silent ones."""
     return str(recovery_steps(states, silent, repo))
 
 
 def test_a_snapshot_that_is_newer_than_a_log_wins() -> None:
-    """Bug: a node with a vote went first, although it had been away since before that snapshot."""
-    remedy = printed_steps({"n1": MEMBER, "n2": NodeState(1, (3, 50))}, {"n3": "h:1"}, "")
+    """Bug: a member was preferred, although it had been offline since before that snapshot."""
+    remedy = printed_steps({"n1": MEMBER, "n2": NodeState(1, (3, 50))}, silent={"n3": "h:1"})
+
     steps = "stop n2; neumann-admin init-cluster --bootstrap on n2; start n2"
     assert remedy == f"start n3 at h:1; if n3 is permanently lost: {steps}"
 
 
 def test_a_state_in_aside_comes_back_if_it_is_the_newest() -> None:
-    """Bug: all states had been set aside for a restore that never came. The nodes made an empty cluster."""
+    """Bug: all states were set aside for a restore that never came. The nodes created an empty cluster."""
     gave_up = GivenUp("2024-01-15T103000Z", OLD, (3, 50))
     decision = choose(DiskState(given_up=gave_up), empty("n2"), empty("n3"), bootstrap=True)
+
     assert decision.action is Action.WAIT
     assert decision.remedy == "stop n1; neumann-admin aside-return 2024-01-15T103000Z on n1; start n1"
 
@@ -41,40 +52,54 @@ def test_a_state_in_aside_comes_back_if_it_is_the_newest() -> None:
     ids=["empty", "snapshot", "set aside", "member"],
 )
 def test_every_start_from_one_node_is_guarded(state: NodeState) -> None:
+    """`starts_over` marks the advice that is withheld while a peer may still be running."""
     assert recovery_steps({"n1": state, "n2": NodeState()}, {}, "").starts_over
 
 
 def test_members_that_can_not_vote_are_no_majority() -> None:
-    corrupt = MEMBER._replace(can_vote=False)
-    remedy = printed_steps({"n1": MEMBER, "n2": corrupt}, {"n3": "h:1"}, "")
+    corrupt_vote = MEMBER._replace(can_vote=False)
+    remedy = printed_steps({"n1": MEMBER, "n2": corrupt_vote}, silent={"n3": "h:1"})
+
     assert "if n3 is permanently lost" in remedy
     assert "they are a majority" not in remedy
 
 
 def test_a_corrupt_state_starts_no_cluster() -> None:
-    """Bug: the node with the newest entry was named, and init-cluster then refused its damaged table."""
+    """Bug: the node with the newest entry was named, and init-cluster then refused its corrupt table."""
     corrupt = MEMBER._replace(end=(3, 50), intact=False)
-    remedy = printed_steps({"n1": corrupt, "n2": MEMBER._replace(can_vote=False), "n3": NodeState()}, {}, "")
+
+    # The older but intact state of n2 is chosen.
+    remedy = printed_steps(
+        {"n1": corrupt, "n2": MEMBER._replace(can_vote=False), "n3": NodeState()}, silent={}
+    )
     assert remedy.startswith(
         "stop n2; neumann-admin init-cluster --bootstrap --new-timeline --if-log-end 40 on n2"
     )
-    remedy = printed_steps({"n1": corrupt, "n2": NodeState()}, {"n3": "h:1"}, "")
+
+    # Without an intact state, there is no command to advise.
+    remedy = printed_steps({"n1": corrupt, "n2": NodeState()}, silent={"n3": "h:1"})
     assert remedy.startswith("start n3 at h:1; if n3 is permanently lost: the state of n1 is corrupt")
     assert "neumann-admin" not in remedy
     assert "docs/runbook.md" in remedy
 
 
 def test_an_archive_makes_up_for_corruption() -> None:
-    remedy = printed_steps({"n1": MEMBER._replace(intact=False), "n2": NodeState()}, {"n3": "h:1"}, "/backup")
+    remedy = printed_steps(
+        {"n1": MEMBER._replace(intact=False), "n2": NodeState()}, silent={"n3": "h:1"}, repo="/backup"
+    )
     assert "neumann-admin restore --repo /backup --until latest --include-tail /d/raft/wal" in remedy
 
 
 def test_what_only_this_node_has_is_counted() -> None:
+    """`only_here(own, last_index, other)` describes the entries that a node loses by moving to `other`."""
     assert only_here(OLD, 77, NEW) == "27 entries after index 50"
     assert only_here(OLD, 51, NEW) == "1 entry after index 50"
     assert only_here(NEW, 10**9 + 5, OLD) == "5 entries after index 1000000000"
     assert only_here(AUNT, 10**9 + 5, NEW) == "10 entries after index 50 and 5 entries after index 1000000000"
-    assert only_here(OLD, 50, NEW) == only_here(OLD, 9, OLD) == only_here(OLD, 9, FOREIGN) == ""
+
+    assert only_here(OLD, 50, NEW) == ""
+    assert only_here(OLD, 9, OLD) == ""
+    assert only_here(OLD, 9, FOREIGN) == ""
 
 
 def test_a_rejoin_names_what_it_costs() -> None:
@@ -89,16 +114,20 @@ def test_beside_a_corrupt_state_no_empty_cluster_is_advised() -> None:
 def test_each_command_has_the_options_of_the_node_that_runs_it() -> None:
     n1 = MEMBER._replace(end=(3, 50), flags=NodeFlags("/a", "n1", "h:1"))
     n2 = MEMBER._replace(flags=NodeFlags("/b", "n2", "h:2", "http://h:9"))
+
     advice = steps_to_start_over({"n1": n1, "n2": n2, "n3": MEMBER, "n4": MEMBER}, "/backup")
     _, restore, _, *rejoins = map(str, advice.first)
+
     assert restore.startswith("neumann-admin restore --data-dir /a --node-id n1 --advertise h:1 --repo ")
     assert rejoins == [
         "neumann-admin rejoin --admin http://h:9 --data-dir /b on n2",
         "neumann-admin rejoin on n3, n4",
     ]
-    assert n1.flags.add_to(restore) == restore
+    assert n1.flags.add_to(restore) == restore, "options are not added twice"
 
 
 def test_paths_with_spaces_survive_a_paste_into_a_shell() -> None:
-    steps = printed_steps({"n1": NodeState(1, (2, 9), member=True, data_dir="/my data")}, {}, "/my backups")
+    steps = printed_steps(
+        {"n1": NodeState(1, (2, 9), member=True, data_dir="/my data")}, silent={}, repo="/my backups"
+    )
     assert {"/my backups", "/my data/raft/wal"} < set(shlex.split(steps))

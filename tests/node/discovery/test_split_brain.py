@@ -1,4 +1,9 @@
-"""What a leader has learned about other timelines ends with its term."""
+"""What a leader has learned about other timelines is valid only for its current term.
+
+A `TimelineGuard` probes the peers for a leader. If a lower timeline keeps running for LIMIT_ROUNDS probes,
+the guard stops serving and prepares to fence its own timeline (`is_ending`). A new cluster has timeline 1, so
+the tests give the rival the number 0.
+"""
 
 from __future__ import annotations
 
@@ -17,11 +22,14 @@ from tests.support.polling import until
 pytestmark = pytest.mark.integration
 
 
-class Peer:
-    """In place of Formation: one configured peer, which leads the timeline in `history` if there is one."""
+class FakeProber:
+    """A stub for the guard's prober: one peer, which leads the timeline in `history`, or is silent without
+    one.
+    """
 
     def __init__(self):
-        self.peers, self.history = {"n2": "127.0.0.1:1"}, None
+        self.peers = {"n2": "127.0.0.1:1"}
+        self.history = None
         self.unreachable = {}
 
     async def probe(self, _):
@@ -30,6 +38,7 @@ class Peer:
 
 
 def renumbered(history, counter):
+    """Return this history with another number for its timeline."""
     record = history.records[-1]
     return history._replace(records=(record._replace(timeline=Timeline(counter, record.timeline[1])),))
 
@@ -41,6 +50,7 @@ async def node(tmp_path):
 
 
 async def next_term(node):
+    """Make the only node step down, and wait until it leads again."""
     term = node.replica.raft.term
     node.replica.raft.step_down("the test says so")
     node.replica.pump()
@@ -48,15 +58,19 @@ async def next_term(node):
 
 
 async def test_a_meeting_of_an_earlier_term_does_not_stop_a_leader(node):
-    """Bug: a former leader reported for ever that its timeline had ended, so other timelines ignored it. When
+    """Bug: a former leader reported forever that its timeline had ended, so other timelines ignored it. When
     it led again, even after a rejoin, it served nothing for ten seconds."""
-    peer = Peer()
-    guard, peer.history = TimelineGuard(peer), renumbered(node.replica.manifest.history, 0)
+    prober = FakeProber()
+    guard = TimelineGuard(prober)
+    prober.history = renumbered(node.replica.manifest.history, 0)
+
     for _ in range(fencing.LIMIT_ROUNDS):
         await guard.probe(node.replica)
     assert guard.is_ending
     assert not guard.serves
-    peer.history = None
+
+    # The rival disappears, and the next term starts without that knowledge.
+    prober.history = None
     await next_term(node)
     assert not guard.is_ending
     await guard.probe(node.replica)
@@ -65,19 +79,24 @@ async def test_a_meeting_of_an_earlier_term_does_not_stop_a_leader(node):
 
 
 async def test_a_round_of_probes_ends_with_its_replica(node):
-    """Bug: it waited for ever for the closed replica to settle, and the node never probed again."""
-    peer, replica = Peer(), node.replica
-    guard, peer.history = TimelineGuard(peer), renumbered(replica.manifest.history, 0)
+    """Bug: it waited forever for the closed replica to settle, and the node never probed again."""
+    prober = FakeProber()
+    replica = node.replica
+    guard = TimelineGuard(prober)
+    prober.history = renumbered(replica.manifest.history, 0)
+
     await node.stop()
     await asyncio.wait_for(guard.probe(replica), 5)
 
 
 async def test_a_fenced_timeline_does_not_replace_the_consent_of_the_own_leader(node):
     """Bug: two members could then give up their state at the same time, and with it acknowledged writes."""
-    own = node.replica.manifest.history
-    on_disk = DiskState(has_member_state=True, history=own)
-    leader = PeerReport("n2", history=own, leader="n2", spares=frozenset({"n1"}))
-    fenced = PeerReport("n4", history=renumbered(own, 0), leader="n4", ended=True)
+    own_history = node.replica.manifest.history
+    on_disk = DiskState(has_member_state=True, history=own_history)
+    leader = PeerReport("n2", history=own_history, leader="n2", spares=frozenset({"n1"}))
+    fenced = PeerReport("n4", history=renumbered(own_history, 0), leader="n4", ended=True)
     reports = {"n2": leader, "n4": fenced}
+
+    # n1 may rejoin, but it still has to ask its own leader.
     assert refusal(on_disk, "n1", reports, is_stopped=False) is None
     assert consenting_leader(on_disk, "n1", reports) == leader

@@ -1,4 +1,11 @@
-"""Real nodes of two lines of one cluster meet: one line ends, and says how to go on."""
+"""Real nodes of two timelines of one cluster meet: one timeline is fenced, and its remedy works.
+
+The old timeline is fenced ("has ended") if it was inactive during the restore, and otherwise the restored one
+is. `start_new_timeline` stands in for the restore. The nodes n1, n2 and n3 run in this process.
+
+`node.serving()` returns (whether the node serves, the reason if it does not, the remedy). `steps` parses a
+remedy into `Step`s, of which "type" runs a `neumann-admin` command.
+"""
 
 from __future__ import annotations
 
@@ -37,17 +44,25 @@ from tests.support.ports import free_ports
 pytestmark = pytest.mark.integration
 
 
-async def formed(configs: list[Config]) -> list[Running]:
+async def start_cluster(configs: list[Config]) -> list[Running]:
     running = [await start(config) for config in configs]
     await until(lambda: is_formed(running), "three voters")
     return running
 
 
-async def begin_line(config: Config) -> None:
-    """As a restore that reaches no other node: this node goes on alone, on a new timeline."""
-    own = config.node
-    unreachable = {peer: f"127.0.0.1:{port}" for peer, port in zip(own.others, free_ports(2), strict=True)}
-    request = InitRequest(own.data_dir, own.id, own.listen, peers=unreachable, new_timeline=True)
+async def stop_all(running: list[Running]) -> None:
+    await asyncio.gather(*(server.stop() for server in running))
+
+
+async def start_new_timeline(config: Config) -> None:
+    """Make this stopped node the only voter of a new timeline, like a restore that reaches no other node."""
+    node_config = config.node
+    unreachable = {
+        peer: f"127.0.0.1:{port}" for peer, port in zip(node_config.others, free_ports(2), strict=True)
+    }
+    request = InitRequest(
+        node_config.data_dir, node_config.id, node_config.listen, peers=unreachable, new_timeline=True
+    )
     await init_cluster(real_env(), request)
 
 
@@ -56,19 +71,21 @@ def has_ended(running: Running) -> bool:
     return replica is not None and replica.state.ended is not None
 
 
-async def rejoined(running: list[Running], losers: list[Running]) -> None:
-    """What the remedy says brings them together."""
+async def rejoin_as_advised(running: list[Running], losers: list[Running]) -> None:
+    """Check that each fenced node advises a rejoin, run it, and wait until all nodes serve one timeline."""
     for loser in losers:
         serves, reason, remedy = loser.node.serving()
         assert not serves
         assert "has ended" in reason
         assert f"neumann-admin rejoin on {loser.node.config.node.id}" in remedy
         await loser.node.rejoin(loser.node.config.node.data_dir)
-    await until(lambda: is_formed(running) and all(one.node.serving()[0] for one in running), "one line")
+    await until(
+        lambda: is_formed(running) and all(server.node.serving()[0] for server in running), "one timeline"
+    )
 
 
 @pytest.fixture(autouse=True)
-def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+def _frequent_probes_and_exact_clocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_watch, "_WATCH_S", 0.2)
     monkeypatch.setattr(fencing, "CLOCKS_APART_NS", 0)
 
@@ -76,58 +93,69 @@ def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_restore_fences_the_old_majority(tmp_path: Path) -> None:
     """Bug: both served, and each side named a remedy that undid the other one."""
     configs = configs_of(tmp_path, 3)
-    running = await formed(configs)
+    running = await start_cluster(configs)
     await write_rows(running[0].node, range(5))
-    await asyncio.gather(*(one.stop() for one in running))
-    await begin_line(configs[0])
+    await stop_all(running)
+    await start_new_timeline(configs[0])
+
+    # n1 was restored while all nodes were down, so n2 and n3 are fenced, and serve only stale reads.
     running = [await start(config) for config in configs]
     try:
-        first, *others = running
-        await until(lambda: all(map(has_ended, others)) and leads(first.node), "the old line has ended")
-        await first.node.write(put("new"))
+        restored, *others = running
+        await until(
+            lambda: all(map(has_ended, others)) and leads(restored.node), "the old timeline has ended"
+        )
+        await restored.node.write(put("new"))
         for other in others:
             with pytest.raises(Unavailable, match="has ended"):
                 await other.node.write(put("lost"))
             with pytest.raises(Unavailable, match="has ended"):
                 await other.node.get("t", "00001")
             assert await other.node.get("t", "00001", stale=True) is not None
-        await rejoined(running, others)
+
+        await rejoin_as_advised(running, others)
         assert "new" in await keys_of(others[0].node)
     finally:
-        await asyncio.gather(*(one.stop() for one in running))
+        await stop_all(running)
 
 
 async def test_the_end_of_a_timeline_can_be_overturned(tmp_path: Path) -> None:
-    """As its remedy says. The new line is above the one that had won, which then gives way."""
+    """The operator starts a third timeline on a fenced node, as its remedy says. That fences the previous
+    winner.
+    """
     configs = configs_of(tmp_path, 3)
-    running = await formed(configs)
+    running = await start_cluster(configs)
     await write_rows(running[0].node, range(5))
-    await asyncio.gather(*(one.stop() for one in running))
-    await begin_line(configs[0])
+    await stop_all(running)
+
+    # Timeline 2 on n1 wins.
+    await start_new_timeline(configs[0])
     running = [await start(config) for config in configs]
-    await until(lambda: has_ended(running[1]), "the old line has ended")
-    await asyncio.gather(*(one.stop() for one in running))
-    await begin_line(configs[1])
+    await until(lambda: has_ended(running[1]), "the old timeline has ended")
+
+    # Timeline 3 on n2 wins against that, and the others rejoin it.
+    await stop_all(running)
+    await start_new_timeline(configs[1])
     running = [await start(configs[number]) for number in (1, 0, 2)]
     try:
-        first, second, third = running
-        await until(lambda: has_ended(second) and leads(first.node), "the line that had won has ended")
-        replica = first.node.replica
+        n2, n1, n3 = running
+        await until(lambda: has_ended(n1) and leads(n2.node), "the timeline that had won has ended")
+        replica = n2.node.replica
         assert replica is not None
         assert replica.identity.timeline.counter == 3
-        await second.node.rejoin()
-        await third.node.rejoin()
+        await n1.node.rejoin()
+        await n3.node.rejoin()
         await until(lambda: is_formed(running), "three voters")
     finally:
-        await asyncio.gather(*(one.stop() for one in running))
+        await stop_all(running)
 
 
 async def test_where_both_timelines_are_fenced_the_remedy_brings_the_restore_back(tmp_path: Path) -> None:
     """Bug: each side advised a `rejoin` that was refused."""
     configs = configs_of(tmp_path, 3)
-    running = await formed(configs)
-    await asyncio.gather(*(one.stop() for one in running))
-    await begin_line(configs[0])
+    running = await start_cluster(configs)
+    await stop_all(running)
+    await start_new_timeline(configs[0])
     running = [await start(config) for config in configs]
     expected = [
         Step("stop", ("n1", "n2", "n3")),
@@ -136,9 +164,9 @@ async def test_where_both_timelines_are_fenced_the_remedy_brings_the_restore_bac
         Step("type", ("n2", "n3"), "rejoin"),
     ]
 
-    def prints_the_steps(one: Running) -> bool:
-        _, _, remedy = one.node.serving()
-        return list(steps(remedy, one.node.config.node.id, lambda _: True)) == expected
+    def prints_the_steps(server: Running) -> bool:
+        _, _, remedy = server.node.serving()
+        return list(steps(remedy, server.node.config.node.id, lambda _: True)) == expected
 
     # The restored timeline ends too, as it could with 0.14.0.
     try:
@@ -148,48 +176,56 @@ async def test_where_both_timelines_are_fenced_the_remedy_brings_the_restore_bac
         await restored.replica.proposer.submit_special(Ended(old.replica.identity.timeline, "by mistake"))
         await until(lambda: all(map(prints_the_steps, running)), "all nodes print the same steps")
     finally:
-        await asyncio.gather(*(one.stop() for one in running))
+        await stop_all(running)
 
     # The operator follows the steps.
-    await begin_line(configs[0])
+    await start_new_timeline(configs[0])
     running = [await start(config) for config in configs]
     try:
         await until(lambda: all(map(has_ended, running[1:])) and leads(running[0].node), "n1 serves")
-        await rejoined(running, running[1:])
+        await rejoin_as_advised(running, running[1:])
         assert "new" in await keys_of(running[2].node)
     finally:
-        await asyncio.gather(*(one.stop() for one in running))
+        await stop_all(running)
 
 
-@pytest.mark.parametrize("can_ask", [True, False])
+@pytest.mark.parametrize("reaches_old_nodes", [True, False])
 async def test_a_cluster_that_ran_on_through_a_restore_keeps_running(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, can_ask: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reaches_old_nodes: bool
 ) -> None:
-    """Bug: the restored node served beside the cluster that it had belonged to. It gives way also if it can't
-    reach the others, and they reach it, however soon it learns that it can't."""
+    """Bug: the restored node served beside the cluster that it had belonged to.
+
+    It is also fenced if it cannot reach the others but they reach it, however soon it learns that it cannot.
+    """
     monkeypatch.setattr(fencing, "LIMIT_ROUNDS", 2)
     monkeypatch.setattr(net, "_REDIAL_S", 0.0)
-    patient = RaftConfig(heartbeat_ms=20, election_timeout_ms=500)  # an election would end the old line
-    configs = [replace(config, raft=patient) for config in configs_of(tmp_path, 3)]
-    running = await formed(configs)
+    # An election would end the old timeline.
+    slow_elections = RaftConfig(heartbeat_ms=20, election_timeout_ms=500)
+    configs = [replace(config, raft=slow_elections) for config in configs_of(tmp_path, 3)]
+    running = await start_cluster(configs)
     try:
+        # n1 is restored while the others keep writing.
         await running[0].stop()
-        await until(lambda: any(leads(one.node) for one in running[1:]), "the others go on")
+        await until(lambda: any(leads(server.node) for server in running[1:]), "the others go on")
         await write_rows(running[1].node, range(5))
-        await begin_line(configs[0])
+        await start_new_timeline(configs[0])
         await write_rows(running[1].node, range(5, 9))
-        own = configs[0].node
-        nowhere = dict(zip(own.peers, ["", *(f"127.0.0.1:{port}" for port in free_ports(2))], strict=True))
-        peers = own.peers if can_ask else nowhere | {own.id: own.listen}
-        running[0] = await start(replace(configs[0], node=replace(own, peers=peers)))
-        await until(lambda: has_ended(running[0]), "the restored line has ended")
+
+        # It starts again, with the right addresses of its peers or with closed ports, and is fenced.
+        node_config = configs[0].node
+        closed_addresses = [f"127.0.0.1:{port}" for port in free_ports(2)]
+        nowhere = dict(zip(node_config.peers, ["", *closed_addresses], strict=True))
+        peers = node_config.peers if reaches_old_nodes else nowhere | {node_config.id: node_config.listen}
+        running[0] = await start(replace(configs[0], node=replace(node_config, peers=peers)))
+        await until(lambda: has_ended(running[0]), "the restored timeline has ended")
         await write_rows(running[1].node, range(9, 12))
-        if not can_ask:
+
+        if not reaches_old_nodes:
             return
-        await rejoined(running, running[:1])
+        await rejoin_as_advised(running, running[:1])
         assert len(await keys_of(running[0].node)) == 12
     finally:
-        await asyncio.gather(*(one.stop() for one in running))
+        await stop_all(running)
 
 
 @pytest.mark.parametrize("original_is", ["running", "a stopped leader", "a stopped follower"])
@@ -197,6 +233,7 @@ async def test_a_copy_of_a_running_member_does_not_fence_the_cluster_when_that_m
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, original_is: str
 ) -> None:
     """Bug: the copy took the cluster over during a restart of its original."""
+    # Record each call in which the copy tells a leader of its higher timeline.
     calls: list[str] = []
     on_higher_history = TimelineGuard.on_higher_history
 
@@ -210,22 +247,26 @@ async def test_a_copy_of_a_running_member_does_not_fence_the_cluster_when_that_m
 
     # The copy is made while the cluster is down, and keeps the cluster's other nodes in `peers`.
     configs = configs_of(tmp_path, 3)
-    await asyncio.gather(*(one.stop() for one in await formed(configs)))
+    await stop_all(await start_cluster(configs))
     original = configs[0].node
     address = f"127.0.0.1:{free_ports(1)[0]}"
     data_dir = shutil.copytree(original.data_dir, str(tmp_path / "copy"))
     peers = {**original.peers, original.id: address}
     node = replace(original, data_dir=data_dir, listen=address, advertise=address, peers=peers)
     copy = replace(configs[0], node=node)
-    await begin_line(copy)
+    await start_new_timeline(copy)
 
     # The node with the shortest election timeout becomes the leader.
     first_leader = "n2" if original_is == "a stopped follower" else "n1"
-    patient = RaftConfig(heartbeat_ms=20, election_timeout_ms=2000)
-    running = await formed([c if c.node.id == first_leader else replace(c, raft=patient) for c in configs])
+    slow_elections = RaftConfig(heartbeat_ms=20, election_timeout_ms=2000)
+    running = await start_cluster(
+        [c if c.node.id == first_leader else replace(c, raft=slow_elections) for c in configs]
+    )
     try:
         await write_rows(running[0].node, range(1))
         await asyncio.sleep(3 * peer_watch._WATCH_S)  # The followers note their leader once a round.
+
+        # The copy starts before or after its original stops.
         if original_is == "running":
             running.append(await start(copy))
             await until(lambda: len(calls) >= 4, "the copy has met the cluster")
@@ -234,19 +275,19 @@ async def test_a_copy_of_a_running_member_does_not_fence_the_cluster_when_that_m
             await running.pop(0).stop()
             await asyncio.sleep(1.1)  # The leader hears a member for a second after its last reply.
             running.append(await start(copy))
-        enough = 30 if original_is == "running" else 8
-        await until(lambda: len(calls) >= enough or has_ended(running[0]), "the copy has kept calling")
+        enough_calls = 30 if original_is == "running" else 8
+        await until(lambda: len(calls) >= enough_calls or has_ended(running[0]), "the copy has kept calling")
 
         assert not has_ended(running[0])
         await write_rows(running[0].node, range(1))
         assert not leads(running[-1].node)
 
         # An operator who wants the takeover restarts both sides, as the copy's remedy says.
-        await asyncio.gather(*(one.stop() for one in running))
+        await stop_all(running)
         running = [await start(config) for config in (*configs[1:], copy)]
         await until(lambda: has_ended(running[0]) and leads(running[-1].node), "the copy has taken over")
     finally:
-        await asyncio.gather(*(one.stop() for one in running))
+        await stop_all(running)
 
 
 async def test_a_restored_side_without_a_leader_is_not_told_to_rejoin_an_inactive_cluster(
@@ -254,12 +295,12 @@ async def test_a_restored_side_without_a_leader_is_not_told_to_rejoin_an_inactiv
 ) -> None:
     """Bug: the advice gave up the writes since the restore, although that side wins once it has a leader."""
     configs = configs_of(tmp_path, 3)
-    await asyncio.gather(*(one.stop() for one in await formed(configs)))
-    await begin_line(configs[0])
+    await stop_all(await start_cluster(configs))
+    await start_new_timeline(configs[0])
 
     # The restored timeline gets two more voters on empty disks. Then the old disks return in their place.
     empty = [replace(c, node=replace(c.node, data_dir=f"{c.node.data_dir}-new")) for c in configs[1:]]
-    await asyncio.gather(*(one.stop() for one in await formed([configs[0], *empty])))
+    await stop_all(await start_cluster([configs[0], *empty]))
     running = [await start(config) for config in configs]
     try:
         restored, old = running[0].node, running[1].node
@@ -270,34 +311,40 @@ async def test_a_restored_side_without_a_leader_is_not_told_to_rejoin_an_inactiv
         _, _, remedy = restored.serving()
         assert "rejoin" not in remedy
     finally:
-        await asyncio.gather(*(one.stop() for one in running))
+        await stop_all(running)
 
 
 async def test_in_other_tests_a_leader_outlasts_a_stall(tmp_path: Path) -> None:
+    """Unless a test uses the fixture `real_stall_limit`, a stall of two seconds does not depose a leader."""
     async with cluster(tmp_path) as running:
-        leading = next(one.node for one in running if leads(one.node))
+        leading = next(server.node for server in running if leads(server.node))
         leading.replica._ticked_ns -= 2 * 10**9
         assert leads(leading)
 
 
 @pytest.mark.usefixtures("real_stall_limit")
 async def test_a_suspended_leader_begins_another_term_before_it_writes(tmp_path, caplog) -> None:
-    """Others may have restored the cluster meanwhile. Then its log must not look as if it had run on."""
-    running = await formed(configs_of(tmp_path, 3))
+    """An operator may have restored the cluster meanwhile. Then its log must not look as if it had kept
+    running.
+    """
+    running = await start_cluster(configs_of(tmp_path, 3))
     try:
-        leading = next(one.node for one in running if leads(one.node))
+        leading = next(server.node for server in running if leads(server.node))
         replica = leading.replica
         assert replica is not None
         term, last = replica.raft.term, replica.raft.last.index
         caplog.set_level("INFO", "neumann")
+
         replica._ticked_ns -= 2 * 10**9  # as after SIGSTOP, before the first tick
         assert not replica.leads
+
         await leading.write(put("late"))
         await until(lambda: replica.raft.commit_index > last, "it is written")
+        # The write is in a later term, and the log names the reason.
         end = replica.raft.log.end_at(last + 1)
         assert end is not None
         assert end.term > term
         assert "election_timeout_ms" in caplog.text
         assert replica.raft.step_down_reason in caplog.text
     finally:
-        await asyncio.gather(*(one.stop() for one in running))
+        await stop_all(running)
