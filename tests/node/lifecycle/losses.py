@@ -1,16 +1,24 @@
-"""The ways to lose a data directory."""
+"""The ways to lose a data directory while its node runs. Each function in LOSSES gets its path."""
 
 import shutil
 
 
 def empty(data):
+    """Delete everything but hidden files, as `rm -r *` does."""
     for path in data.glob("[!.]*"):
-        shutil.rmtree(path) if path.is_dir() else path.unlink()
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
 
 
 def replace_with_copy(path):
+    """Give the path the same content under new inodes."""
     old = path.rename(path.with_name("old"))
-    shutil.copytree(old, path) if old.is_dir() else shutil.copy(old, path)
+    if old.is_dir():
+        shutil.copytree(old, path)
+    else:
+        shutil.copy(old, path)
 
 
 LOSSES = {
@@ -26,4 +34,5 @@ LOSSES = {
 
 
 def files_in(data):
+    """Return the content of each file below this directory by path, and False for each directory."""
     return {path: path.is_file() and path.read_bytes() for path in (data, *data.rglob("*")) if path.exists()}

@@ -1,4 +1,4 @@
-"""A rejoin continues when its caller has left."""
+"""A rejoin, in which a node gives up its state to join again, continues after its caller was cancelled."""
 
 import asyncio
 import gc
@@ -19,10 +19,14 @@ def test_its_refusal_is_not_an_unhandled_error():
         await form(world)
         leader = world.leading()
         process, node = leader.running
+
+        # Cancel the caller before the refusal reaches it.
         caller = process.spawn(node.rejoin())  # A leader refuses it.
         await asyncio.sleep(0.000_01)
         assert caller.cancel()
         del caller
+
+        # Let the rejoin end, and free its task, which would report an exception that was never retrieved.
         await asyncio.sleep(10)
         gc.collect()
         await asyncio.sleep(0.1)

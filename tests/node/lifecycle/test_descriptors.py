@@ -1,4 +1,4 @@
-"""A process that has no descriptor left for a while."""
+"""An embedded store survives a period in which its process cannot open any file."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ pytestmark = pytest.mark.integration
 def no_descriptor_left() -> Iterator[None]:
     """Nothing can be opened in this process while the block runs."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(set(range(4096)) - _open()), hard))
+    lowest_free_descriptor = min(set(range(4096)) - _open_descriptors())
+    resource.setrlimit(resource.RLIMIT_NOFILE, (lowest_free_descriptor, hard))
     try:
         yield
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def _open() -> set[int]:
+def _open_descriptors() -> set[int]:
     return set(map(int, os.listdir("/proc/self/fd")))
 
 
@@ -38,12 +39,17 @@ async def test_a_store_resumes_when_there_are_descriptors_again(tmp_path: Path) 
     config = Config(wal=WalConfig(segment_bytes_max=4096))
     async with EmbeddedStore(str(tmp_path), config) as db:
         await db.put("t", "before", 1)
+
+        # These writes need new log segments, and the snapshot needs a table file.
         with no_descriptor_left():
-            works = [asyncio.create_task(db.put("t", f"k{n}", "x" * 1000)) for n in range(20)]
-            works.append(asyncio.create_task(db.snapshot()))
-            await asyncio.wait(works, timeout=0.5)
+            requests = [asyncio.create_task(db.put("t", f"k{n}", "x" * 1000)) for n in range(20)]
+            requests.append(asyncio.create_task(db.snapshot()))
+            await asyncio.wait(requests, timeout=0.5)
+
+        # They all complete afterwards.
         async with asyncio.timeout(20):
-            await asyncio.gather(*works)
+            await asyncio.gather(*requests)
             await db.put("t", "after", 1)
+
     async with neumann.open(str(tmp_path)) as db:
         assert await db.get("t", "after") is not None

@@ -1,4 +1,11 @@
-"""A full disk while a replica is opened or given up: the node waits, and goes on by itself."""
+"""The disk is full while a node opens, closes or gives up its replica. It waits, and resumes automatically.
+
+The replica is a node's open state: its log, its tables and its part in Raft. A rejoin moves that state to
+aside/, after writing a journal, and joins again with a new storage id.
+
+Two tests use a simulated single node, `make(Witness, "alone", seed)`, whose `finish_checks` verifies its
+data.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +35,10 @@ from tests.support.polling import until
 pytestmark = pytest.mark.integration
 
 
-class _Full(RealDisk):
-    """A disk without room for paths that contain `no_room`."""
+class _PartlyFullDisk(RealDisk):
+    """A disk on which no path that contains `full_for` can be created."""
 
-    no_room = "nothing"
+    full_for = "nothing"
 
     def open(self, path: str, *, write: bool = False, create: bool = False) -> File:
         if create:
@@ -43,32 +50,39 @@ class _Full(RealDisk):
         super().rename(source, target)
 
     def _check(self, path: str) -> None:
-        if self.no_room in path:
+        if self.full_for in path:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
 
 
 @pytest.mark.parametrize("begun", [False, True])
 async def test_a_rejoin_without_room_is_finished_or_undone(tmp_path: Path, *, begun: bool) -> None:
-    """Bug: the replica was closed, and then there was no room to set its state aside. Nothing opened it again
-    before a restart. If the swap had begun, the next rejoin ended in an AssertionError."""
+    """If the rejoin has `begun` to move files, it is finished later, and otherwise it is undone.
+
+    Bug: the replica was closed, and then there was no space to set its state aside. Nothing opened it again
+    before a restart. If the swap had begun, the next rejoin ended in an AssertionError.
+    """
     env = real_env()
-    env.disk = disk = _Full()
+    env.disk = disk = _PartlyFullDisk()
     configs = configs_of(tmp_path, 3)
     running = [await start(config, env if config.node.id == "n3" else None) for config in configs]
     try:
+        # n3 is a follower that the cluster can spare.
         await until(lambda: is_formed(running), "3 voters")
         node = running[2].node
         await write_rows(node, range(5))
-        leading = next(one.node for one in running if leads(one.node))
+        leading = next(member.node for member in running if leads(member.node))
         if leading is node:
             await node.leader_transfer("n1")
             await until(lambda: leads(running[0].node), "n1 leads")
             leading = running[0].node
-        leader, before = leading.replica, node.replica
+        leader = leading.replica
+        old_replica = node.replica
         assert leader is not None
-        assert before is not None
+        assert old_replica is not None
         await until(lambda: "n3" in leader.membership.spares(), "it can be spared")
-        disk.no_room = "/aside/" if begun else names.RESTORE_JOURNAL
+
+        # Its rejoin fails, either while it moves the state or already at the journal.
+        disk.full_for = "/aside/" if begun else names.RESTORE_JOURNAL
         with pytest.raises(DiskFull, match="not enough disk space") as raised:
             await node.rejoin()
         assert "rejoin again" in raised.value.remedy
@@ -77,27 +91,33 @@ async def test_a_rejoin_without_room_is_finished_or_undone(tmp_path: Path, *, be
                 await node.rejoin()
             assert node.replica is None
             assert not node.serving()[0]
-            disk.no_room = "nothing"
+            disk.full_for = "nothing"
+
+        # It runs again, with a new storage only if the rejoin was finished.
         await until(lambda: node.replica is not None, "it runs again")
-        again = node.replica
-        assert again is not None
-        assert (again.identity.storage_id != before.identity.storage_id) == begun
+        new_replica = node.replica
+        assert new_replica is not None
+        assert (new_replica.identity.storage_id != old_replica.identity.storage_id) == begun
         await until(lambda: is_formed(running), "all vote")
         await write_rows(node, range(5, 8))
     finally:
-        await asyncio.gather(*(one.stop() for one in running))
+        await asyncio.gather(*(member.stop() for member in running))
 
 
 def _start_number(machine: Machine) -> int:
+    """Return how often the replica was started, which its vote file records."""
     data = read_file(machine.disk, machine.paths.vote)
-    return node_files.decode_vote(data, machine.paths.vote)[1].start_number
+    _, vote = node_files.decode_vote(data, machine.paths.vote)
+    return vote.start_number
 
 
 def test_a_replica_that_met_a_full_disk_at_its_start_is_opened_again() -> None:
-    """Bug: if the disk or a quota was full when an opened replica started, it stayed without its clock. It
-    did not vote, lead or follow before a restart. The node does not try again four times a second, because
-    every start is counted on the disk."""
-    world = make(Witness, "alone", 3)
+    """The node does not retry four times a second, because every start is counted on the disk.
+
+    Bug: if the disk or a quota was full when an opened replica started, it stayed without its clock. It did
+    not vote, lead or follow before a restart.
+    """
+    world = make(Witness, "alone", seed=3)
 
     async def script() -> None:
         (machine,) = world.machines
@@ -105,9 +125,11 @@ def test_a_replica_that_met_a_full_disk_at_its_start_is_opened_again() -> None:
         await world.write(machine, 9)
         await world.settled()
         await world.stop(machine)
+
+        # Leave a file that the next start deletes, and let that change fail for lack of space.
         debris = f"{machine.paths.store}/{names.table_name(bytes(32))}"
         write_new(machine.disk, debris, b"of an interrupted flush")
-        before = _start_number(machine)
+        starts_before = _start_number(machine)
 
         def is_of_debris(change: Change) -> bool:
             return change.path == debris
@@ -117,8 +139,10 @@ def test_a_replica_that_met_a_full_disk_at_its_start_is_opened_again() -> None:
         assert world.replica(machine) is None
         assert machine.node is not None
         assert "not enough disk space" in machine.node.serving()[1]
+
+        # It retries only a few times in ten seconds, and resumes once there is space.
         await asyncio.sleep(10.0)
-        assert 3 < _start_number(machine) - before < 10
+        assert 3 < _start_number(machine) - starts_before < 10
         machine.disk.has_no_room = None
         await world.until(world.is_formed, LIMIT_S, "it leads")
         await world.write(machine, 2)
@@ -130,21 +154,26 @@ def test_a_replica_that_met_a_full_disk_at_its_start_is_opened_again() -> None:
 
 
 def test_a_stop_that_can_not_write_its_mark_unlocks_the_directory() -> None:
-    """Bug: after the error the directory stayed locked, the log open, and the lanes running. An embedding
-    program could not open the directory again in the same process."""
-    world = make(Witness, "alone", 3)
+    """Bug: after the error the directory stayed locked, the log open, and the I/O threads running.
+
+    An embedding program could not open the directory again in the same process.
+    """
+    world = make(Witness, "alone", seed=3)
 
     async def script() -> None:
         (machine,) = world.machines
         await world.formed()
         await world.write(machine, 3)
-        await world.on(machine, lambda node: node.hand_over())  # archiving the tail writes marks too
+        await world.on(machine, lambda node: node.hand_over())  # Archiving the tail writes sync marks too.
         await world.settled()
+
         machine.disk.has_no_room = lambda change: change.path == machine.paths.sync_mark
         assert machine.process is not None
         assert machine.node is not None
         with pytest.raises(StorageFailed, match="sync-mark"):
             await machine.process.call(machine.node.stop())
+
+        # The lock is free, and the node can start again.
         machine.disk.has_no_room = None
         machine.disk.lock(machine.paths.lock).release()
         machine.exit()
@@ -158,7 +187,7 @@ def test_a_stop_that_can_not_write_its_mark_unlocks_the_directory() -> None:
 
 
 async def test_a_replica_that_can_not_be_opened_leaves_no_file_open(tmp_path: Path) -> None:
-    """Bug: each attempt left two files open, and a node without a peer for the repair tries for ever."""
+    """Bug: each attempt left two files open, and a node without a peer for the repair tries forever."""
     config = config_of(tmp_path)
     paths = Paths(config.node.data_dir)
     async with one_node(config) as node:
@@ -167,13 +196,13 @@ async def test_a_replica_that_can_not_be_opened_leaves_no_file_open(tmp_path: Pa
     for table in Path(paths.store).glob("*.table"):
         table.write_bytes(b"rot")
 
-    def attempt() -> None:
+    def fail_to_open() -> None:
         with pytest.raises(Corrupt):
             open_replica(RealDisk(), paths, config, 0)
         gc.collect()
 
-    attempt()
-    before = len(os.listdir("/proc/self/fd"))
+    fail_to_open()
+    open_files_before = len(os.listdir("/proc/self/fd"))
     for _ in range(3):
-        attempt()
-    assert len(os.listdir("/proc/self/fd")) == before
+        fail_to_open()
+    assert len(os.listdir("/proc/self/fd")) == open_files_before

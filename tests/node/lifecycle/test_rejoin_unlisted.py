@@ -1,5 +1,10 @@
-"""An offline rejoin asks the recorded members. Bug: with an outdated `peers`, it took a running cluster for a
-stopped one, and gave up a state without the leader's consent."""
+"""`rejoin` on a stopped node asks the members that its disk records, not only those in the setting `peers`.
+
+In a rejoin a node gives up its state, which needs the consent of a running cluster's leader.
+
+Bug: with an outdated `peers`, it took a running cluster for a stopped one, and gave up a state without
+consent.
+"""
 
 from __future__ import annotations
 
@@ -24,18 +29,23 @@ pytestmark = pytest.mark.integration
 async def test_the_leader_is_asked_although_peers_lacks_it(tmp_path):
     async with cluster(tmp_path) as running:
         suspend_election_timeouts(running)
-        leader = next(one.node.replica for one in running if leads(one.node))
-        leaving = next(one for one in running if not leads(one.node))
-        config, raft = leaving.node.config, leaving.node.replica.raft
+        leader = next(member.node.replica for member in running if leads(member.node))
+        leaving = next(member for member in running if not leads(member.node))
+        config = leaving.node.config
+        raft = leaving.node.replica.raft
+
+        # Stop a follower that knows all members.
         await until(lambda: raft.durable_index >= leader.raft.configuration_index, "it has the membership")
         running.remove(leaving)
         await leaving.stop()
         await until(lambda: leader.raft.commit_index == leader.raft.last.index, "the log is committed")
         await until(
-            lambda: all(leader.membership.has_all(one.node.config.node.id) for one in running),
+            lambda: all(leader.membership.has_all(member.node.config.node.id) for member in running),
             "the others have caught up, so the leader can consent",
         )
-        assert leader.raft.progress[config.node.id].incarnation is not None
+        assert leader.raft.progress[config.node.id].incarnation is not None, "the leader counts on it"
+
+        # Request consent with an empty `peers`. The note names the members that were asked.
         env = real_env()
         try:
             (note,) = await request_consent_offline(env, replace(config, node=replace(config.node, peers={})))
@@ -54,23 +64,29 @@ async def test_without_a_configuration_only_a_spare_voter_leaves(tmp_path):
     """Bug: the command knew no peers, and set two of three voters aside."""
     async with cluster(tmp_path) as running:
         suspend_election_timeouts(running)
-        leader = next(one.node.replica for one in running if leads(one.node))
+        leader = next(member.node.replica for member in running if leads(member.node))
         members = leader.raft.configuration.members
-        spare, needed = (one for one in running if not leads(one.node))
-        spare_dir, needed_dir = (one.node.config.node.data_dir for one in (spare, needed))
+        spare, needed = (member for member in running if not leads(member.node))
+        spare_dir, needed_dir = (member.node.config.node.data_dir for member in (spare, needed))
         await until(
-            lambda: all(one.node.replica.raft.durable_index == leader.raft.last.index for one in running)
+            lambda: all(
+                member.node.replica.raft.durable_index == leader.raft.last.index for member in running
+            )
         )
+
+        # A copy of a running member's directory is refused.
         # The node's threads may rename or delete these files during the copy.
         transient = shutil.ignore_patterns(f"*{TEMPORARY}", "scratch", "snapshots")
         copy = shutil.copytree(spare_dir, tmp_path / "copy", ignore=transient)
         assert await rejoin_exit_code(copy) == RefusedByState.exit_code
 
+        # One of three voters may leave.
         running.remove(spare)
         await spare.stop()
         assert await rejoin_exit_code(spare_dir) == 0
         assert leader.raft.configuration.members == members
 
+        # A second one may not, even if its store is gone.
         running.remove(needed)
         await needed.stop()
         assert await rejoin_exit_code(needed_dir) == RefusedByState.exit_code
@@ -81,6 +97,9 @@ async def test_without_a_configuration_only_a_spare_voter_leaves(tmp_path):
 async def test_a_directory_without_its_identity_needs_a_configuration(tmp_path):
     """Bug: the command acted as n1, the default name, and so never asked that member."""
     async with cluster(tmp_path) as running:
-        await until(lambda: all(len(one.node.replica.raft.configuration.voters) == 3 for one in running))
+        await until(
+            lambda: all(len(member.node.replica.raft.configuration.voters) == 3 for member in running)
+        )
+
     (tmp_path / "n3/raft/identity").unlink()
     assert await rejoin_exit_code(tmp_path / "n3") == RefusedByState.exit_code

@@ -1,4 +1,8 @@
-"""`require_backups` for servers that start with --bootstrap, in the simulation."""
+"""With `require_backups`, an empty or unused node waits until it sees its backups, even with --bootstrap.
+
+That keeps an unmounted or unreachable repository from being taken for a first start. Each `Host` is a
+simulated machine, `world.storage` is the repository's object store, and sleeps take virtual time.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -16,7 +20,7 @@ ALONE = {"n1": PEERS["n1"]}
 
 
 def simulate(script, peers, *, has_rows=True):
-    """Run `script` on a stopped cluster that has backups, and has got `require_backups` since then."""
+    """Run `script(world, *hosts)` on a stopped cluster that has backups, and now gets `require_backups`."""
 
     async def main():
         world = World(loop, 0)
@@ -48,6 +52,7 @@ async def start(*hosts):
 
 
 async def assert_waiting(*hosts):
+    """Assert that none of these nodes has opened a replica after 30 seconds."""
     await asyncio.sleep(30)
     assert all(host.node.replica is None for host in hosts)
 
@@ -55,6 +60,7 @@ async def assert_waiting(*hosts):
 @pytest.mark.parametrize("visible", [[], [f"{names.CLAIM}/{names.CLAIM_OWNER}"]], ids=["empty", "claimed"])
 def test_an_empty_cluster_waits_for_its_backups(visible):
     async def script(world, *hosts):
+        # All disks are lost, and the repository shows at most its claim.
         backups = world.storage.objects
         world.storage.objects = {key: backups[key] for key in visible}
         for host in hosts:

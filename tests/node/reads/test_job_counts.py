@@ -1,4 +1,8 @@
-"""The cached counts of jobs that /metrics exports."""
+"""The counts of queued jobs that /metrics exports. A scrape starts a count, whose result is cached.
+
+A job is a row of the table DUE, with the key (queue, due time in ns, job id). It is "delayed" until that
+time, and then "waiting". The tests run on one simulated node, so sleeps take virtual time.
+"""
 
 import asyncio
 
@@ -24,7 +28,7 @@ def on_one_node(scenario):
         world.loop.run(script())
 
 
-async def add(node, *keys):
+async def add_jobs(node, *keys):
     await node.write(encode_batch([(PUT, DUE, row_key, None, pack_value({})) for row_key in keys]))
 
 
@@ -38,15 +42,23 @@ async def scrape(node):
 
 def test_the_counts_follow_the_clock_and_the_rows():
     async def scenario(node):
+        # One job is due in two minutes. The timer beside it is not a job.
         job = key("mail", node.env.clock.wall_ns() + 120 * NS_PER_S, "a")
-        await add(node, job, timer_key("mail", 1, "b"))
+        await add_jobs(node, job, timer_key("mail", 1, "b"))
         await asyncio.sleep(30)
         assert node.gauges()["jobs_counted_timestamp_seconds"] == 0, "only a scrape starts a count"
+
+        # Each scrape takes 65 s, so the job becomes due between the first two.
         jobs = (await scrape(node))["jobs"]
-        assert jobs["mail", "delayed"] == sum(jobs.values()) == 1
+        assert jobs["mail", "delayed"] == 1
+        assert sum(jobs.values()) == 1
         jobs = (await scrape(node))["jobs"]
-        assert jobs["mail", "waiting"] == sum(jobs.values()) == 1
-        assert 90 < (await scrape(node))["jobs_oldest_waiting_seconds"]["mail"] < 110
+        assert jobs["mail", "waiting"] == 1
+        assert sum(jobs.values()) == 1
+        assert (
+            90 < (await scrape(node))["jobs_oldest_waiting_seconds"]["mail"] < 110
+        )  # about 30 + 2 * 65 + 60 - 120
+
         await node.write(encode_delete(DUE, job))
         assert (await scrape(node))["jobs_oldest_waiting_seconds"] == {"mail": 0}
 
@@ -55,8 +67,10 @@ def test_the_counts_follow_the_clock_and_the_rows():
 
 def test_of_too_many_queues_those_with_the_oldest_jobs_are_exported():
     async def scenario(node):
-        await add(node, key("z", 1, "a"), *(key(f"q{n}", 2, "a") for n in range(EXPORTED_QUEUES_MAX)))
+        # There is one queue too many. "z" sorts last, but has the oldest job.
+        await add_jobs(node, key("z", 1, "a"), *(key(f"q{n}", 2, "a") for n in range(EXPORTED_QUEUES_MAX)))
         await node.snapshot()
+
         gauges = await scrape(node)
         assert gauges["jobs"]["z", "waiting"] == 1
         assert sum(gauges["jobs"].values()) == EXPORTED_QUEUES_MAX
@@ -67,12 +81,15 @@ def test_of_too_many_queues_those_with_the_oldest_jobs_are_exported():
 
 def test_a_failed_count_exports_no_numbers_and_is_repeated():
     async def scenario(node):
-        await add(node, key("mail", 1, "a"))
+        await add_jobs(node, key("mail", 1, "a"))
         assert (await scrape(node))["jobs"]
-        await add(node, "not a job")
+
+        # A row with an invalid key makes the count fail.
+        await add_jobs(node, "not a job")
         gauges = await scrape(node)
         assert not gauges["jobs"]
         assert gauges["jobs_counted_timestamp_seconds"] == 0
+
         await node.write(encode_delete(DUE, "not a job"))
         assert (await scrape(node))["jobs"]["mail", "waiting"] == 1
 

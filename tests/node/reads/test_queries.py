@@ -1,4 +1,7 @@
-"""SQL on real nodes: on any node, at one index, and ended on timeout or when the caller goes away."""
+"""SQL queries run on any node, see the state at one log index, and end at their timeout or when cancelled.
+
+`one_node` and `cluster` run real nodes in this process. `put(key, value)` writes to the table "t".
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 
-ENDLESS = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
+ENDLESS_QUERY = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
 
 
 def is_running(node: Node) -> bool:
@@ -31,22 +34,26 @@ def is_running(node: Node) -> bool:
 
 
 async def test_a_query_sees_what_was_acknowledged_on_every_node(tmp_path: Path) -> None:
-    """Thesis 6.4, steps 4 and 5."""
+    """A read is linearizable on followers too (Raft thesis 6.4, steps 4 and 5)."""
     async with cluster(tmp_path) as nodes:
-        for number, one in enumerate(nodes):
-            index, _ = await one.node.write(put(f"k{number}", {"n": number}))
+        for number, member in enumerate(nodes):
+            index, _ = await member.node.write(put(f"k{number}", {"n": number}))
             for other in nodes:
                 result = await other.node.query("SELECT MAX(n), COUNT(*) FROM t")
                 assert result.rows == [(number, number + 1)]
                 assert result.index >= index
+
+        # A stale query sees all three rows once they are applied.
         await until(
-            lambda: all(one.node.applied_index == nodes[0].node.applied_index for one in nodes), "applied"
+            lambda: all(member.node.applied_index == nodes[0].node.applied_index for member in nodes),
+            "applied",
         )
-        for one in nodes:
-            assert (await one.node.query("SELECT COUNT(*) FROM t", stale=True)).rows == [(3,)]
+        for member in nodes:
+            assert (await member.node.query("SELECT COUNT(*) FROM t", stale=True)).rows == [(3,)]
 
 
 async def test_a_query_sees_one_index(tmp_path: Path) -> None:
+    """Each batch writes a row to both tables, so a query must count the same number in each."""
     async with one_node(config_of(tmp_path)) as node:
 
         async def write_pairs() -> None:
@@ -57,38 +64,45 @@ async def test_a_query_sees_one_index(tmp_path: Path) -> None:
 
         writing = asyncio.create_task(write_pairs())
         await until(lambda: node.applied_index > 20, "rows")
-        seen = set[int]()
+        counts_seen = set[int]()
         while not writing.done():
             sql = "SELECT (SELECT COUNT(*) FROM a), (SELECT COUNT(*) FROM b), (SELECT MAX(revision) FROM b)"
-            (first, second, revision), index = (result := await node.query(sql)).rows[0], result.index
-            assert first == second
-            assert revision <= index
-            seen.add(int(first))
+            result = await node.query(sql)
+            rows_in_a, rows_in_b, newest_revision = result.rows[0]
+            assert rows_in_a == rows_in_b
+            assert newest_revision <= result.index
+            counts_seen.add(int(rows_in_a))
+
         await writing
-        assert len(seen) > 1
+        assert len(counts_seen) > 1, "the queries ran concurrently with the writes"
 
 
 async def test_a_query_times_out_and_does_not_block_the_event_loop(tmp_path: Path) -> None:
     config = config_of(tmp_path)
     config = replace(config, limits=LimitsConfig(query_timeout_s=1.0, query_rows_max=10))
     async with one_node(config) as node:
-        running_query = asyncio.create_task(node.query(ENDLESS))
+        # A write completes while the query runs.
+        running_query = asyncio.create_task(node.query(ENDLESS_QUERY))
         await until(lambda: is_running(node), "the query runs")
         await node.write(put("k", {"n": 1}))
         assert not running_query.done()
         with pytest.raises(TooLarge, match="longer than 1 s; a narrower range of keys"):
             await running_query
+
+        # A caller may lower the configured limits, but not raise them.
         with pytest.raises(TooLarge, match=r"longer than 0\.1 s"):
-            await node.query(ENDLESS, timeout_s=0.1)
+            await node.query(ENDLESS_QUERY, timeout_s=0.1)
         with pytest.raises(TooLarge, match="longer than 1 s"):
-            await node.query(ENDLESS, timeout_s=100.0)
+            await node.query(ENDLESS_QUERY, timeout_s=100.0)
         with pytest.raises(BadInput, match="1 to 10, which is limits"):
             await node.query("SELECT 1", rows_max=11)
         assert (await node.query("SELECT n FROM t")).rows == [(1,)]
 
 
 async def test_short_reads_do_not_wait_for_stats_or_a_long_query(tmp_path, monkeypatch):
-    counting, release, count = threading.Event(), threading.Event(), View.count
+    counting = threading.Event()
+    release = threading.Event()
+    count = View.count
 
     def slow_count(view):
         counting.set()
@@ -98,7 +112,8 @@ async def test_short_reads_do_not_wait_for_stats_or_a_long_query(tmp_path, monke
     monkeypatch.setattr(View, "count", slow_count)
     async with one_node(config_of(tmp_path)) as node:
         await node.write(put("k", {"n": 1}))
-        stats, query = asyncio.create_task(node.scans.stats()), asyncio.create_task(node.query(ENDLESS))
+        stats = asyncio.create_task(node.scans.stats())
+        query = asyncio.create_task(node.query(ENDLESS_QUERY))
         try:
             await until(lambda: counting.is_set() and is_running(node), "both run")
             async with asyncio.timeout(15):  # half the time limit of the long query
@@ -115,21 +130,24 @@ async def test_short_reads_do_not_wait_for_stats_or_a_long_query(tmp_path, monke
 
 async def test_a_query_waits_for_a_free_slot_within_its_time(tmp_path: Path) -> None:
     async with one_node(config_of(tmp_path)) as node:
-        first, *others = (asyncio.create_task(node.query(ENDLESS)) for _ in range(QUERIES_MAX))
+        first, *others = (asyncio.create_task(node.query(ENDLESS_QUERY)) for _ in range(QUERIES_MAX))
         await until(lambda: len(node._queries._running) == QUERIES_MAX, "the queries run")
+
         with pytest.raises(BackPressure, match="other queries ran"):
             await node.query("SELECT 1", timeout_s=0.1)
-        second = asyncio.create_task(node.query("SELECT 1"))
+
+        # Cancelling one query frees its slot.
+        waiting = asyncio.create_task(node.query("SELECT 1"))
         first.cancel()
         async with asyncio.timeout(15):  # half the time limit of the first query, so that one was cancelled
-            assert (await second).rows == [(1,)]
+            assert (await waiting).rows == [(1,)]
         for other in others:
             other.cancel()
 
 
 async def test_a_node_that_stops_ends_its_query(tmp_path: Path) -> None:
     async with one_node(config_of(tmp_path)) as node:
-        running_query = asyncio.create_task(node.query(ENDLESS))
+        running_query = asyncio.create_task(node.query(ENDLESS_QUERY))
         await until(lambda: is_running(node), "the query runs")
         await asyncio.sleep(0.05)
     with pytest.raises(Unavailable, match="the node stops"):
@@ -137,12 +155,14 @@ async def test_a_node_that_stops_ends_its_query(tmp_path: Path) -> None:
 
 
 async def test_a_client_and_an_embedded_store_give_the_same_result(tmp_path: Path) -> None:
-    sql, params = "SELECT name, tags, raw FROM cities WHERE population > :least", {"least": 100}
+    sql = "SELECT name, tags, raw FROM cities WHERE population > :least"
+    params = {"least": 100}
     value = {"name": "Ulm", "population": 120_451, "tags": [1], "raw": b"\xff"}
-    async with neumann.open(str(tmp_path / "embedded")) as own:
-        await own.put("cities", "ulm", value)
-        expected = (["name", "tags", "raw"], [("Ulm", "[1]", b"\xff")])
-        assert (await own.query(sql, params))[:2] == expected
+    async with neumann.open(str(tmp_path / "embedded")) as embedded:
+        await embedded.put("cities", "ulm", value)
+        expected = (["name", "tags", "raw"], [("Ulm", "[1]", b"\xff")])  # the columns and the rows
+        assert (await embedded.query(sql, params))[:2] == expected
+
     async with one_node(config_of(tmp_path)) as node, neumann.connect(node.config.node.listen) as db:
         revision = await db.put("cities", "ulm", value)
         assert await db.query(sql, params) == QueryResult(*expected, revision)

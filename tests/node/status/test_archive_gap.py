@@ -1,4 +1,7 @@
-"""Which node reports a gap in the archive as critical."""
+"""Which nodes report a gap in the WAL archive as critical, in the gauge `archive_broken`.
+
+`archive_stop` makes the gap: the log after it is not archived until archiving is turned on again.
+"""
 
 import asyncio
 from dataclasses import replace
@@ -15,17 +18,17 @@ pytestmark = pytest.mark.integration
 
 @pytest.fixture
 async def nodes(tmp_path):
-    """Three voters, the leader first."""
+    """Three real voters, the leader first, with an election timeout long enough to keep that leader."""
     raft = RaftConfig(**ONE_LEADER["raft"])
-    running = [await start(replace(one, raft=raft)) for one in configs_of(tmp_path, 3)]
+    running = [await start(replace(config, raft=raft)) for config in configs_of(tmp_path, 3)]
     try:
         await until(lambda: is_formed(running), "3 voters")
-        yield sorted((one.node for one in running), key=leads, reverse=True)
+        yield sorted((member.node for member in running), key=leads, reverse=True)
     finally:
-        await asyncio.gather(*(one.stop() for one in running))
+        await asyncio.gather(*(member.stop() for member in running))
 
 
-def archive_with(nodes, command):
+def set_archive_command(nodes, command):
     for node in nodes:
         wal = replace(node.config.wal, archive_command=command, retain_entries=0)
         node.take_config(replace(node.config, wal=wal))
@@ -38,13 +41,16 @@ def reports_broken(nodes):
 async def test_only_the_leader_of_a_gap_reports_it_after_the_log_has_dropped_it(nodes):
     """Bug: a gap that a backup had closed long ago raised the critical alert after an election."""
     leader, successor, _ = nodes
-    archive_with(nodes, "test -f %p")
+
+    # Archiving is stopped and started again. The command only pretends to archive.
+    set_archive_command(nodes, "test -f %p")
     await until(lambda: leader.replica.state.archiving.on, "archiving is on")
-    archive_with(nodes, "")
+    set_archive_command(nodes, "")
     gap_index = (await leader.archive_stop("repair"))["index"]
-    archive_with(nodes, "test -f %p")
+    set_archive_command(nodes, "test -f %p")
     await until(lambda: reports_broken(nodes) == [1, 1, 1], "every node reports the gap")
 
+    # Once the gap's entry has left the log, only the node that led at that time reports it.
     async with asyncio.timeout(TIMEOUT_S):
         while any(node.replica.wal.base.index <= gap_index for node in nodes):
             await leader.write(put("later"))
@@ -52,6 +58,7 @@ async def test_only_the_leader_of_a_gap_reports_it_after_the_log_has_dropped_it(
             await leader.archive_flush(TIMEOUT_S)
     assert reports_broken(nodes) == [1, 0, 0]
 
+    # After a change of leader, no node does.
     await leader.snapshot()
     await leader.leader_transfer(successor.config.node.id)
     await until(lambda: leads(successor), "the successor leads")

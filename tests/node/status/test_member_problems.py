@@ -1,4 +1,8 @@
-"""The verdict covers the files of every member, not only the leader's."""
+"""The leader's verdict (SAFE or DEGRADED) covers the files of every member, not only its own.
+
+`tables` lists a node's table files, `flip` changes a bit in a file, and `scrubbed` runs a node's check of its
+files and returns the result.
+"""
 
 import asyncio
 
@@ -14,16 +18,22 @@ pytestmark = pytest.mark.integration
 
 
 def leader_of(running):
-    return next((one.node for one in running if leads(one.node)), None)
+    return next((member.node for member in running if leads(member.node)), None)
 
 
 async def until_verdict(running, verdict, step="", subject=""):
+    """Wait for this verdict of the leader, and for a problem of the kind `step` that mentions `subject`."""
+
     def holds():
         leader = leader_of(running)
-        now = status_verdict.verdict(leader.replica, None) if leader else None
-        if now is None or now.verdict != verdict:
+        if leader is None:
             return False
-        return not step or any(one.step == step and subject in one.cause for one in now.problems)
+        report = status_verdict.verdict(leader.replica, None)
+        if report.verdict != verdict:
+            return False
+        return not step or any(
+            problem.step == step and subject in problem.cause for problem in report.problems
+        )
 
     await until(holds, f"the verdict is {verdict} {step} {subject}")
 
@@ -32,8 +42,12 @@ async def test_a_stalled_flush_and_unrepaired_corruption_of_a_follower(tmp_path,
     monkeypatch.setattr("neumann.node.status.verdict._STALLED_FLUSH_S", 0.1)
     async with cluster(tmp_path) as running:
         leader = leader_of(running)
-        follower = next(one.node for one in running if one.node is not leader)
-        name, released, run = follower.config.node.id, asyncio.Event(), follower.env.jobs.run
+        follower = next(member.node for member in running if member.node is not leader)
+        follower_id = follower.config.node.id
+
+        # The follower's background jobs hang, so it cannot flush its rows for the snapshot.
+        released = asyncio.Event()
+        run = follower.env.jobs.run
 
         async def run_late(*job, **options):
             await released.wait()
@@ -42,18 +56,22 @@ async def test_a_stalled_flush_and_unrepaired_corruption_of_a_follower(tmp_path,
         monkeypatch.setattr(follower.env.jobs, "run", run_late)
         await write_rows(leader, range(50), {"text": "x" * 50})
         await leader.snapshot()
-        await until_verdict(running, "DEGRADED", "flush", name)
+        await until_verdict(running, "DEGRADED", "flush", follower_id)
+
         released.set()
         await until(
-            lambda: not any(one.node.replica.snapshots.is_busy for one in running), "all have flushed"
+            lambda: not any(member.node.replica.snapshots.is_busy for member in running), "all have flushed"
         )
         await until_verdict(running, "SAFE")
 
-        paths = [path for one in running for path in tables(tmp_path, one.node.config.node.id)]
+        # The same table is corrupt on all nodes, so the follower cannot repair its copy.
+        paths = [path for member in running for path in tables(tmp_path, member.node.config.node.id)]
         for path in paths:
             flip(path, 100)
         assert (await scrubbed(follower))["unrepaired"]
-        await until_verdict(running, "DEGRADED", "corruption", str(tables(tmp_path, name)[0]))
+        await until_verdict(running, "DEGRADED", "corruption", str(tables(tmp_path, follower_id)[0]))
+
+        # Flipping the bits back repairs it.
         for path in paths:
             flip(path, 100)
         await scrubbed(follower)
