@@ -1,4 +1,4 @@
-"""Real randomness must differ between processes, because its purpose is to separate them."""
+"""`RealEntropy` gives forked processes different random numbers, because its purpose is to separate them."""
 
 import subprocess
 import sys
@@ -20,4 +20,4 @@ print(entropy.randrange(1 << 64))
 def test_forked_processes_draw_different_numbers():
     """Bug: each restarted worker drew the same delays, so healthy jobs kept meeting the one that crashed."""
     numbers = subprocess.check_output([sys.executable, "-c", FORKING], timeout=30).split()
-    assert len(set(numbers)) == 4
+    assert len(set(numbers)) == 4, "three children and their parent"

@@ -1,4 +1,7 @@
-"""What one turn of the event loop writes to a connection leaves in two pieces, in order."""
+"""`CoalescingWriter` sends the writes of one turn of the event loop in two pieces, in order.
+
+The first write goes out immediately, and those that follow it go out together after the turn.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ import uvloop
 from neumann.env.coalescing import CoalescingWriter
 
 
-class Counting:
+class CountingTransport:
     """A real transport that counts its writes."""
 
     def __init__(self, transport: asyncio.Transport) -> None:
@@ -26,36 +29,42 @@ class Counting:
 
 
 def test_the_writes_of_a_turn_leave_in_two_pieces(monkeypatch) -> None:
-    turns = [1.0]
-    monkeypatch.setattr("neumann.env.coalescing.monotonic", lambda: sum(turns))
+    # The writer's clock advances only between turns.
+    clock_steps_s = [1.0]
+    monkeypatch.setattr("neumann.env.coalescing.monotonic", lambda: sum(clock_steps_s))
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(_write_in_turns(turns))
+        runner.run(_write_in_turns(clock_steps_s))
 
 
-async def _write_in_turns(turns) -> None:
+async def _write_in_turns(clock_steps_s) -> None:
     async def next_turn():
-        turns.append(0.0005)  # a round trip
+        clock_steps_s.append(0.0005)  # a round trip
         await asyncio.sleep(0)
 
-    come: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+    received: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
     async def read(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        come.set_result(await reader.read())
+        received.set_result(await reader.read())
         writer.close()
 
     async with await asyncio.start_server(read, "127.0.0.1", 0) as server:
         _, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
-        counting = Counting(writer.transport)
-        together = CoalescingWriter(counting)
+        transport = CountingTransport(writer.transport)
+        coalescing = CoalescingWriter(transport)
+
+        # Two turns have 50 writes each, and a third has one.
         for turn in (b"a", b"b"):
             for number in range(50):
-                together.write(turn + b"%d" % number)
+                coalescing.write(turn + b"%d" % number)
             await next_turn()
-        together.write(b"last")
+        coalescing.write(b"last")
         await next_turn()
-        together.write(b"first of a turn that the end cuts off")
-        together.write(b"never")
+
+        # The connection closes within the fourth turn, so its deferred write is lost.
+        coalescing.write(b"first of a turn that the end cuts off")
+        coalescing.write(b"never")
         writer.close()
+
         sent = b"".join(turn + b"%d" % number for turn in (b"a", b"b") for number in range(50))
-        assert await come == sent + b"lastfirst of a turn that the end cuts off"
-        assert counting.writes == 6
+        assert await received == sent + b"lastfirst of a turn that the end cuts off"
+        assert transport.writes == 2 + 2 + 1 + 1  # the pieces of the four turns

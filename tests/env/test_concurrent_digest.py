@@ -14,4 +14,5 @@ def test_the_digest_is_that_of_all_pieces_in_order(count):
     digest = ConcurrentDigest(hashlib.blake2b())
     for piece in pieces:
         digest.update(piece)
+
     assert digest.digest() == hashlib.blake2b(b"".join(pieces)).digest()

@@ -1,4 +1,7 @@
-"""The settings of a node's own process. Each test runs in a process of its own."""
+"""A node tunes the garbage collector and the allocator of its process, so that it releases unused memory.
+
+These settings are global, so each test runs a script in a new interpreter, which fails by its exit code.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,7 @@ import sys
 
 import pytest
 
+# Twice, drop an old object that refers to itself, and wait until it is collected.
 _OLD_CYCLES = """
 import asyncio, gc, weakref
 from neumann.env import daemon
@@ -43,6 +47,7 @@ def resident_mib():
     return int(open("/proc/self/status").read().split("RssAnon:")[1].split()[0]) / 1024
 
 def growth_mib(buffer_bytes, then):
+    # Allocate 32 MiB of buffers between small cached rows, free only the buffers, and call `then`.
     before = resident_mib()
     pairs = [(b"x" * buffer_bytes, b"x" * 100_000) for _ in range(2**25 // buffer_bytes)]
     cached = [row for _, row in pairs]
@@ -52,6 +57,7 @@ def growth_mib(buffer_bytes, then):
 
 daemon.tune_allocator()
 bytes(2**24)  # By default, glibc would take all smaller buffers from its heap after this.
+# Buffers of 8 MiB return to the kernel immediately, and those of 1 MiB after a trim.
 assert growth_mib(2**23, then=lambda: None) < 16
 assert growth_mib(2**20, then=allocator.trim) < 16
 """

@@ -1,4 +1,4 @@
-"""The lock of a data directory."""
+"""The lock of a data directory works on a full disk, where it cannot write its holder's process id."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ def test_the_lock_needs_no_free_block_and_names_no_earlier_holder(tmp_path, monk
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     path = tmp_path / "lock"
-    path.write_text("1\n")
+    path.write_text("1\n")  # the process id of an earlier holder
     monkeypatch.setattr(os, "pwrite", no_space)
+
     lock = DirectoryLock(str(path))
     with pytest.raises(InUse):
         DirectoryLock(str(path))
     lock.release()
+
     assert not path.read_text()

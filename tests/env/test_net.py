@@ -1,4 +1,9 @@
-"""The real network between peers, on loopback."""
+"""`RealNet`, through which a node calls its peers, against a minimal server on loopback.
+
+`net.call(address, method, params, timeout_s)` waits for a response, and `net.send` sends a Raft message
+without one. A call raises Unavailable if it was certainly not delivered, and OutcomeUnknown if it may have
+been.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +24,14 @@ from neumann.format import rpc
 from tests.support.ports import free_ports
 
 
-class Server(asyncio.Protocol):
-    """Answers `echo` with its params, and nothing else."""
+class EchoConnection(asyncio.Protocol):
+    """The server's side of one connection. It responds to `echo` with its params, and ignores other messages.
 
-    def __init__(self, connections: list[Server]) -> None:
-        self.heard: list[object] = []
+    `received` has all messages that arrived.
+    """
+
+    def __init__(self, connections: list[EchoConnection]) -> None:
+        self.received: list[object] = []
         self._unpacker = rpc.new_unpacker()
         connections.append(self)
 
@@ -33,22 +41,27 @@ class Server(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._unpacker.feed(data)
         for message in self._unpacker:
-            self.heard.append(message)
-            if message[0] == rpc.REQUEST and message[2] == "echo":
-                self.transport.write(rpc.pack((rpc.RESPONSE, message[1], None, message[3])))
+            self.received.append(message)
+            if message[0] != rpc.REQUEST:
+                continue
+            _, call_id, method, params, *_ = message
+            if method == "echo":
+                self.transport.write(rpc.pack((rpc.RESPONSE, call_id, None, params)))
 
 
 @asynccontextmanager
-async def server(port: int = 0) -> AsyncIterator[tuple[str, list[Server]]]:
-    """(address, connections so far)."""
-    connections: list[Server] = []
-    listening = await asyncio.get_running_loop().create_server(lambda: Server(connections), "127.0.0.1", port)
+async def server(port: int = 0) -> AsyncIterator[tuple[str, list[EchoConnection]]]:
+    """Run a server, and yield its address and the growing list of its connections."""
+    connections: list[EchoConnection] = []
+    listening = await asyncio.get_running_loop().create_server(
+        lambda: EchoConnection(connections), "127.0.0.1", port
+    )
     try:
         yield f"127.0.0.1:{listening.sockets[0].getsockname()[1]}", connections
     finally:
         listening.close()
-        for one in connections:
-            one.transport.abort()
+        for connection in connections:
+            connection.transport.abort()
 
 
 @pytest.fixture
@@ -66,13 +79,15 @@ async def test_a_call_gets_a_response(net: RealNet) -> None:
 async def test_a_separate_call_shares_its_connection_with_no_message(net: RealNet) -> None:
     async with server() as (address, connections), asyncio.timeout(30):
         await net.call(address, "echo", [], 30)
+
         call = asyncio.create_task(net.call_separately(address, "echo", [1], 30))
         while not call.done():
             net.send(address, b"a heartbeat")
             await asyncio.sleep(0)
+
         shared, separate = connections
         assert call.result() == (1,)
-        assert len(separate.heard) == 1
+        assert len(separate.received) == 1
         while not separate.transport.is_closing():
             await asyncio.sleep(0.01)
         assert not shared.transport.is_closing()
@@ -84,6 +99,7 @@ async def test_a_separate_call_does_not_repeat_the_lookup(net, monkeypatch):
 
     async with server() as (address, _):
         await net.call(address, "echo", [], 30)
+
         monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", fail)
         assert await net.call_separately(address, "echo", [1], 30) == (1,)
 
@@ -98,10 +114,12 @@ async def test_a_call_without_a_response_is_unknown(net: RealNet) -> None:
         await net.call(address, "echo", [], 5.0)  # Connecting can take longer than the next timeout.
         with pytest.raises(OutcomeUnknown):
             await net.call(address, "silence", [], 0.05)
-        heard = len(connections[0].heard)
+
+        # The outcome is also unknown if the connection breaks after the request has arrived.
+        received_before = len(connections[0].received)
         calling = asyncio.ensure_future(net.call(address, "silence", [], 5.0))
         async with asyncio.timeout(5):
-            while len(connections[0].heard) == heard:
+            while len(connections[0].received) == received_before:
                 await asyncio.sleep(0.001)
         connections[0].transport.abort()
         with pytest.raises(OutcomeUnknown):
@@ -110,28 +128,35 @@ async def test_a_call_without_a_response_is_unknown(net: RealNet) -> None:
 
 async def test_a_timeout_tells_a_busy_peer_from_a_silent_one(net: RealNet) -> None:
     async with server() as (address, _):
+        # The first call times out while the peer responds to another one, and the last while it responds to
+        # none.
         calls = net.call(address, "silence", [], 1.0), net.call(address, "echo", [], 5.0)
         busy, _ = await asyncio.gather(*calls, return_exceptions=True)
         with pytest.raises(OutcomeUnknown) as silent:
             await net.call(address, "silence", [], 0.05)
-        assert (busy.detail.get("cause"), silent.value.detail.get("cause")) == ("busy", None)
+
+        assert busy.detail.get("cause") == "busy"
+        assert silent.value.detail.get("cause") is None
 
 
 async def test_a_peer_that_comes_back_is_dialled_again(net: RealNet) -> None:
     (port,) = free_ports(1)
     for _ in range(2):
-        async with server(port) as (address, _made):
+        async with server(port) as (address, _connections):
             assert await net.call(address, "echo", [], 5.0) == ()
         await asyncio.sleep(0.05)
 
 
 async def test_each_address_of_a_name_is_dialled(net: RealNet, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Only the first address was tried. A peer whose name also has an IPv6 address, and which listens only on
-    IPv4, was never reached, although every client reached it."""
+    """Bug: only the first address was tried. A peer whose name also has an IPv6 address, and which listens
+    only on IPv4, was never reached, although every client reached it.
+    """
     async with server() as (address, _):
         host, port = address.split(":")
+        # Nothing listens on the first address.
         resolved = [
-            (socket.AF_INET, socket.SOCK_STREAM, 6, "", (at, int(port))) for at in ("127.0.0.2", host)
+            (socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP, "", (ip, int(port)))
+            for ip in ("127.0.0.2", host)
         ]
 
         async def look_up(*_: object, **__: object) -> list[object]:
@@ -142,43 +167,52 @@ async def test_each_address_of_a_name_is_dialled(net: RealNet, monkeypatch: pyte
 
 
 async def test_a_connection_to_a_dead_machine_is_given_up(net: RealNet) -> None:
-    """The kernel kept a connection into a partition, and tried again less and less often. When the network
-    healed, the peer stayed unreachable for up to two more minutes."""
+    """Bug: the kernel kept a connection into a partition, and retried less and less often. When the network
+    healed, the peer stayed unreachable for up to two more minutes.
+    """
     async with server() as (address, _):
         await net.call(address, "echo", [], 5.0)
-        dialled = net._links[address]._transport
-        assert dialled is not None
-        opened = dialled.get_extra_info("socket")
-        assert 0 < opened.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) <= 10_000
-        assert opened.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-        assert opened.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) <= 10
+
+        transport = net._links[address]._transport
+        assert transport is not None
+        tcp_socket = transport.get_extra_info("socket")
+        assert 0 < tcp_socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) <= 10_000  # ms
+        assert tcp_socket.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        assert tcp_socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) <= 10  # s
 
 
 @pytest.mark.parametrize("turns", range(4))
-def test_a_connection_that_comes_about_as_its_dialling_is_given_up(
+def test_a_connection_that_opens_just_as_its_dial_times_out(
     turns: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A node that stood still while it connected saw the connection and its time limit at the same moment.
+    """Bug: a node that stalled while it connected saw the connection and its timeout at the same moment.
+
     uvloop then closed the connection without telling the protocol, and the next message to that peer stopped
-    the node."""
+    the node.
+    """
     monkeypatch.setattr(net_module, "_DIAL_TIMEOUT_S", 0.05)
 
-    async def dial_and_stand_still() -> None:
+    async def dial_and_stall() -> None:
         async with server() as (address, connections):
+            # Start a dial, and after some turns of the loop, block it for longer than the timeout.
             net = RealNet()
             net.send(address, b"lost")
             for _ in range(turns):
                 await asyncio.sleep(0)
             time.sleep(0.1)
             await asyncio.sleep(0.05)
+
+            # A later message still arrives.
             deadline_s = time.monotonic() + 5
-            while not any((rpc.NOTIFICATION, "raft", (b"arrives",)) in one.heard for one in connections):
+            while not any(
+                (rpc.NOTIFICATION, "raft", (b"arrives",)) in connection.received for connection in connections
+            ):
                 assert time.monotonic() < deadline_s
                 net.send(address, b"arrives")
                 await asyncio.sleep(0.01)
             await net.close()
 
-    uvloop.run(dial_and_stand_still())
+    uvloop.run(dial_and_stall())
 
 
 async def test_a_wrong_peer_is_dialled_again_and_its_calls_in_flight_end_first(net: RealNet) -> None:
@@ -186,12 +220,15 @@ async def test_a_wrong_peer_is_dialled_again_and_its_calls_in_flight_end_first(n
         await net.call(address, "echo", [], 30)
         in_flight = asyncio.create_task(net.call(address, "echo", [1], 30))
         await asyncio.sleep(0)
+
         net.drop_wrong_peer(address)
         net.send(address, b"not for this peer")
         assert await in_flight == (1,)
         assert await net.call(address, "echo", [2], 30) == (2,)
+
         old, new = connections
-        assert (len(old.heard), len(new.heard)) == (2, 1)
+        assert len(old.received) == 2
+        assert len(new.received) == 1
         async with asyncio.timeout(30):
             while not old.transport.is_closing():
                 await asyncio.sleep(0.01)
@@ -205,12 +242,18 @@ async def test_a_call_times_out_only_when_its_response_stops_arriving(
     async with server() as (address, connections):
         await net.call(address, "echo", [], 30)
         call = asyncio.create_task(net.call(address, "read", [], 0.5))
+
+        # Send the response to this second call byte by byte. All of it takes longer than the timeout.
         response = rpc.pack((rpc.RESPONSE, 2, None, bytes(40)))
         for byte in response if is_complete else response[:10]:
             await asyncio.sleep(0.02)
             connections[0].transport.write(bytes([byte]))
+
         (result,) = await asyncio.gather(call, return_exceptions=True)
-        assert result == bytes(40) if is_complete else isinstance(result, OutcomeUnknown)
+        if is_complete:
+            assert result == bytes(40)
+        else:
+            assert isinstance(result, OutcomeUnknown)
 
 
 @pytest.mark.parametrize("has_responded", [True, False])
@@ -218,11 +261,13 @@ async def test_only_a_peer_that_never_responded_is_dialled_again(net, monkeypatc
     monkeypatch.setattr(net_module, "MUTE_PEER_S", 0.0)
     async with server() as (address, connections):
         net.send(address, b"opens the connection")
-        while not (connections and connections[0].heard):
+        while not (connections and connections[0].received):
             await asyncio.sleep(0.01)
         if has_responded:
             await net.call(address, "echo", [], 30)
+
         with pytest.raises(OutcomeUnknown):
             await net.call(address, "who", [], 0.01)
+
         await net.call(address, "echo", [], 30)
         assert len(connections) == (1 if has_responded else 2)

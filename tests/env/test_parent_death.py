@@ -1,4 +1,9 @@
-"""Bug: the helper of a killed node finished its job, and renamed temporary files under the restarted node."""
+"""A helper, which is a child process that runs a node's jobs, ends when its node is killed.
+
+Bug: the helper of a killed node finished its job, and renamed temporary files under the restarted node.
+
+Either the kernel ends the helper, or, where ctypes is missing, a thread that watches the parent.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +21,7 @@ from neumann.env.helper_jobs import RealJobs
 from neumann.storage.store.helper_jobs import VERIFY
 from tests.support.process import own_children
 
+# A minimal node, which sends the job "write" to a helper.
 NODE = """
 import asyncio
 from neumann.env.helper_jobs import RealJobs
@@ -28,6 +34,9 @@ async def main():
 
 asyncio.run(main())
 """
+
+# Python loads this into the helper at its start. It defines the job, and pauses at the moment in $PAUSE: it
+# prints the helper's process id, and waits for the file "resume".
 SITECUSTOMIZE = """
 import os, sys, time
 from pathlib import Path
@@ -59,24 +68,34 @@ def test_the_helper_of_a_killed_node_writes_nothing(tmp_path, moment, mechanism)
     (tmp_path / "sitecustomize.py").write_text(SITECUSTOMIZE)
     env = {**os.environ, "PYTHONPATH": str(tmp_path), "PAUSE": moment, "MECHANISM": mechanism}
     streams = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+
+    # Kill the node while its helper is paused.
     with subprocess.Popen(python_command(NODE), cwd=tmp_path, env=env, **streams) as node:
         try:
             assert node.stdout.readline()
-            helper = int(node.stderr.readline())
+            helper_pid = int(node.stderr.readline())
         finally:
             node.kill()
         node.wait()
-        if (moment, mechanism) != ("job", "thread"):  # a thread needs time to notice
+
+        # Let the helper continue, if it is still alive. During a job, the thread needs time to notice.
+        if (moment, mechanism) != ("job", "thread"):
             (tmp_path / "resume").touch()
-        if not select.select([node.stderr], [], [], 60)[0]:  # only the helper still has this pipe
-            os.kill(helper, signal.SIGKILL)
+
+        # Only the helper still has this pipe, so it becomes readable when the helper ends.
+        readable, _, _ = select.select([node.stderr], [], [], 60)
+        if not readable:
+            os.kill(helper_pid, signal.SIGKILL)
             pytest.fail("the helper outlived its node")
         assert node.stderr.read() == b""
+
     assert not (tmp_path / "written").exists()
 
 
 def test_a_helper_survives_the_thread_that_started_it():
-    jobs, helpers = RealJobs(), set()
+    """Three short-lived threads run a job each, and all get the same helper."""
+    jobs = RealJobs()
+    helpers = set()
     try:
         for _ in range(3):
             with ThreadPoolExecutor(1) as thread:
@@ -84,4 +103,5 @@ def test_a_helper_survives_the_thread_that_started_it():
                 helpers |= thread.submit(own_children).result()
     finally:
         asyncio.run(jobs.close())
+
     assert len(helpers) == 1

@@ -1,4 +1,4 @@
-"""The turns in which threads update a row."""
+"""`Turns` lets threads take turns at updating a row, with one mutex for each row."""
 
 import gc
 import itertools
@@ -8,6 +8,11 @@ from neumann.env.turns import Turns
 
 
 def test_ctrl_c_reaches_the_caller_at_each_step_of_a_turn():
+    """Raise KeyboardInterrupt at the first function call of a turn, then at the second, and so on.
+
+    The loop ends with the first turn that completes, which must have had fewer calls than `step`.
+    """
+
     def interrupt(_frame, event, _argument):
         nonlocal calls_left
         if event == "call":
@@ -19,6 +24,7 @@ def test_ctrl_c_reaches_the_caller_at_each_step_of_a_turn():
         gc.collect(0)  # No finalizer of another test may run during the turn.
         turns = Turns()
         calls_left = step
+
         try:
             sys.setprofile(interrupt)
             with turns.turn("row"):
@@ -27,6 +33,7 @@ def test_ctrl_c_reaches_the_caller_at_each_step_of_a_turn():
             continue
         finally:
             sys.setprofile(None)
+
         assert calls_left, "the interrupt was swallowed"
         assert not turns._mutexes
         return
