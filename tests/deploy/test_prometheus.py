@@ -197,7 +197,7 @@ def test_a_real_prometheus_watches_a_secure_cluster(tmp_path):
 
     sections = {**ONE_LEADER, "backup": {"protect": str(repo), "copy_every": "7d"}}
     with Cluster(tmp_path, sections=sections, is_closed=True) as cluster, ExitStack() as stack:
-        # Do everything for which the dashboard has a metric.
+        # Do everything for which the dashboard has a metric, apart from faults.
         cluster.start("--bootstrap")
         wait_for_backup(cluster)
         with neumann.sync.connect(cluster.contact, **cluster.access) as db:
@@ -206,7 +206,7 @@ def test_a_real_prometheus_watches_a_secure_cluster(tmp_path):
             cluster["n1"].must_admin(*command)
         assert run_drill(repo, metrics).code == 0
 
-        # Every panel gets data, and no alert is pending.
+        # Every query that needs no fault gets data, and no alert is pending.
         prometheus = Prometheus(stack, cluster, metrics)
         prometheus.wait_for("sum(up) == 4 and sum(neumann_drill_success) == 1")
         for expr in (target["expr"] for panel in PANELS for target in panel.get("targets", ())):

@@ -137,9 +137,8 @@ class Network:
         self._context = copy_context()  # of no process: messages outlive their sender
         self._listeners: dict[str, _Listener] = {}
         self._cuts: Counter[tuple[str, str]] = Counter()  # Counted, because faults may overlap.
-        self._last_arrival_s: dict[
-            tuple[str, str], float
-        ] = {}  # The latest scheduled arrival, to keep the order.
+        # The latest scheduled arrival, to keep the order.
+        self._last_arrival_s: dict[tuple[str, str], float] = {}
         # The arguments of `carry` for each message that waits at a cut.
         self._stalled: list[tuple[str, str, Callable[[], None], bool]] = []
         self._call_count = 0

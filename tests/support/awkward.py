@@ -85,9 +85,9 @@ def enter_namespaces() -> None:
         Path("/proc/self/setgroups").write_text("deny")
         Path("/proc/self/uid_map").write_text(f"{user} {user} 1")
         Path("/proc/self/gid_map").write_text(f"{group} {group} 1")
-    _call_libc(
-        "mount", None, b"/", None, _MS_REC | _MS_PRIVATE, None
-    )  # New mounts must not reach the machine.
+
+    # New mounts must not reach the machine.
+    _call_libc("mount", None, b"/", None, _MS_REC | _MS_PRIVATE, None)
 
 
 def bind_mount(source: Path, target: Path) -> None:
