@@ -195,9 +195,8 @@ def test_a_probe_from_before_a_suspension_permits_no_campaign(role):
     async def script(world, removed, remaining):
         restored, *returning = remaining
         (former_member,) = [machine for machine in world.machines if machine not in (removed, *remaining)]
-        world.network.isolate(
-            former_member.name, [removed.name]
-        )  # Each probe now outlasts an election timeout.
+        # Each probe now outlasts an election timeout.
+        world.network.isolate(former_member.name, [removed.name])
 
         # Suspend the removed node in the given phase of its campaign.
         process, node = removed.running

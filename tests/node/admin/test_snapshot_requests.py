@@ -179,9 +179,8 @@ def test_the_next_leader_may_take_most_of_the_timeout_to_appear(world, attempts)
     async def script():
         receiver, request = await request_snapshot_at(world, "leader")
         await next_attempt(world, attempts)
-        await stall(
-            [machine for machine in world.machines if machine is not receiver], seconds=50.0
-        )  # of 60 s
+        # The followers are suspended for 50 s of the 60 s timeout.
+        await stall([machine for machine in world.machines if machine is not receiver], seconds=50.0)
 
         assert receiver.name in (await request)["durable_on"]
 

@@ -31,9 +31,8 @@ def test_only_a_killed_process_is_replaced_before_the_election_timeout(node_coun
         for number in range(8):
             leading = world.leading()
             process, node = leading.running
-            await process.call(
-                node.write(encode_put("t", "k", pack_value(number)))
-            )  # Some nodes still lack it.
+            # The leader crashes while some nodes still lack this write.
+            await process.call(node.write(encode_put("t", "k", pack_value(number))))
 
             timers = leading.config.raft
             began_s = world.loop.time()

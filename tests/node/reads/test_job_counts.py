@@ -55,9 +55,8 @@ def test_the_counts_follow_the_clock_and_the_rows():
         jobs = (await scrape(node))["jobs"]
         assert jobs["mail", "waiting"] == 1
         assert sum(jobs.values()) == 1
-        assert (
-            90 < (await scrape(node))["jobs_oldest_waiting_seconds"]["mail"] < 110
-        )  # about 30 + 2 * 65 + 60 - 120
+        # At the next count it has waited for about 30 + 2 * 65 + 60 - 120 seconds.
+        assert 90 < (await scrape(node))["jobs_oldest_waiting_seconds"]["mail"] < 110
 
         await node.write(encode_delete(DUE, job))
         assert (await scrape(node))["jobs_oldest_waiting_seconds"] == {"mail": 0}
