@@ -1,4 +1,9 @@
-"""A context for tests that drive one part of a replica alone. It records the events that the part reports."""
+"""`LoneContext`, for tests that drive one component of a replica, such as its applier or its reader, alone.
+
+A component reaches the rest of its replica only through a `Context`: it reads shared state there, and reports
+events. `LoneContext` stands in for the replica. It collects reported errors in `failures`, and ignores the
+other events.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,10 @@ from neumann.storage.wal import Synced
 
 
 class LoneContext(Context):
-    """Serves, refuses nothing and has no peers. The test sets the shared objects that its part uses."""
+    """A context that is always serving, refuses no write, and has no peers.
+
+    The test sets those shared objects that its component uses, such as `raft`, `wal` or `store`.
+    """
 
     def __init__(self, env: Env, config: Config) -> None:
         self.fail_on_error = FailOnError(self)
@@ -32,7 +40,7 @@ class LoneContext(Context):
         self.failures: list[BaseException] = []
 
     def close(self) -> None:
-        """End the lanes."""
+        """Stop the I/O threads."""
         for io_thread in self.io_threads:
             io_thread.close()
 
@@ -55,7 +63,7 @@ class LoneContext(Context):
         return None
 
     def status(self) -> MemberReport:
-        raise Unavailable("nobody is asked")
+        raise Unavailable("this context has no status")
 
     def silent_ns(self, node_id: str) -> int:
         return 0

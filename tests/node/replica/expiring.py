@@ -1,4 +1,4 @@
-"""A clock that a test can move, for rows that expire."""
+"""Helpers for the tests of expiring rows: a clock that the test can advance, and a wait for a deletion."""
 
 from __future__ import annotations
 
@@ -13,9 +13,10 @@ from neumann.runtime import real_env
 
 
 class Clock(RealClock):
-    """A clock that the test moves: `wall_s` jumps, `passed_s` goes on."""
+    """The real clock plus two offsets, which the test sets."""
 
-    wall_s = passed_s = 0.0
+    wall_s = 0.0  # A step of the wall clock alone, as when an operator sets it.
+    passed_s = 0.0  # Time that has passed: it advances both the wall clock and the monotonic clock.
 
     def wall_ns(self) -> int:
         return super().wall_ns() + round((self.wall_s + self.passed_s) * 1e9)
@@ -25,7 +26,7 @@ class Clock(RealClock):
 
 
 async def gone(db: neumann.Store, key: str) -> None:
-    """Wait until the row is deleted."""
+    """Wait until the row with this key is deleted from the table "t"."""
     async with asyncio.timeout(20):
         while await db.get("t", key) is not None:
             await asyncio.sleep(0.01)
@@ -33,6 +34,7 @@ async def gone(db: neumann.Store, key: str) -> None:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
+    """The `Clock` of every store that the test opens with `neumann.open`."""
     clock = Clock()
     monkeypatch.setattr("neumann.embedded.in_process.real_env", lambda: replace(real_env(), clock=clock))
     return clock

@@ -1,4 +1,10 @@
-"""The applier on a real log and store: events that come while it waits for a lane."""
+"""The applier turns committed frames into rows. These tests interrupt it while it waits for an I/O thread.
+
+Most tests drive an `Applier` on a real log and store, without the rest of the replica. They play the
+replica's part: `appended` hands it frames to keep in memory, and `committed` lets it apply them. With
+`soon=True` it does so in a later turn of the event loop. It reads back from the log any frame that is not in
+memory.
+"""
 
 from __future__ import annotations
 
@@ -51,8 +57,12 @@ class HeldDisk(RealDisk):
         return super().open(path, write=write, create=create)
 
 
-class Alone:
-    """An applier on a member's directory, without the rest of the replica. `frames` are not applied yet."""
+class ApplierBench:
+    """An applier on a stopped node's data directory, without the rest of the replica.
+
+    `frames` holds the frames of the log that are not applied yet, and `failures` the errors that were
+    reported.
+    """
 
     def __init__(self, config: Config, env: Env) -> None:
         opened = open_replica(env.disk, Paths(config.node.data_dir), config, 1)
@@ -60,23 +70,27 @@ class Alone:
         self.frames: list[Frame] = list(
             self.log.read_frames(opened.manifest.point.index, self.log.last.index)
         )
+
         context = self.context = LoneContext(env, config)
         context.identity, context.wal, context.store = opened.identity, opened.wal, opened.store
         context.state = MachineState.from_manifest(opened.manifest)
         context.raft = make_core(env, config, opened)
         self.failures = context.failures
+
         repair = ReplicaRepair(context, SealedSegments(context))
         proposer = Proposer(context, LogTime(context, Peers(context, repair)))
         self.applier = Applier(context, repair, proposer, ArchiveLag(), 0)
 
-    async def reached(self, frame: Frame) -> None:
-        """Wait until this index is applied, or something has failed, and nothing is left to do."""
+    async def wait_until_applied(self, frame: Frame) -> None:
+        """Wait until the applier is idle, and check that it has applied up to this frame, without error."""
         last = frame.header.last_index
         await until(lambda: bool(self.failures) or self.applier.applied_index == last, "it is applied")
-        read: list[object] = []
-        self.context.io_threads.read.submit(lambda: None, lambda *_: read.append(1))
-        await until(lambda: bool(read), "all reads before this one have ended")
+
+        finished_reads: list[object] = []
+        self.context.io_threads.read.submit(lambda: None, lambda *_: finished_reads.append(1))
+        await until(lambda: bool(finished_reads), "all reads before this one have ended")
         await until(lambda: not self.applier._scheduled, "no other turn follows")
+
         assert not self.failures
         assert self.applier.applied_index == last
 
@@ -87,25 +101,31 @@ class Alone:
 
 
 @asynccontextmanager
-async def alone(root: Path, *commands: bytes) -> AsyncIterator[Alone]:
-    """An applier whose store has the row `cold` in a table, and no cache. The commands are still to be
-    applied, each in a frame of its own."""
+async def applier_bench(root: Path, *commands: bytes) -> AsyncIterator[ApplierBench]:
+    """Yield an applier that has yet to apply these commands, each in a frame of its own.
+
+    Its store has no cache, and has the row "cold" with the value 1 in a table file. So a condition on that
+    row makes the applier wait for the disk.
+    """
     config = replace(config_of(root), store=StoreConfig(cache_bytes_max=0, disk_free_bytes_min=0))
     async with one_node(config) as node:
         await node.write(put("cold", 1))
         await node.snapshot()
         for command in commands:
             await node.write(command)
+
     env = real_env()
     env.disk = HeldDisk()
-    one = Alone(config, env)
+    bench = ApplierBench(config, env)
+
     try:
-        *one.frames, stop = one.frames  # a leader logs a marker when it stops: Replica.record_activity
-        assert stop.header.kind == Kind.MARKER
-        assert len(one.frames) == len(commands)
-        yield one
+        # A leader logs a marker when it stops (see Replica.record_activity).
+        *bench.frames, stop_marker = bench.frames
+        assert stop_marker.header.kind == Kind.MARKER
+        assert len(bench.frames) == len(commands)
+        yield bench
     finally:
-        one.close()
+        bench.close()
 
 
 async def test_a_frame_that_waits_for_its_rows_is_applied_once(
@@ -115,15 +135,18 @@ async def test_a_frame_that_waits_for_its_rows_is_applied_once(
     waited for rows from the disk, and applied the frame a second time."""
     condition = (VALUE, pack_value(1))
     conditional = encode_put("t", "cold", pack_value(2), condition)
-    async with alone(tmp_path, put("a"), conditional) as one:
+
+    async with applier_bench(tmp_path, put("a"), conditional) as bench:
         with unhandled_errors() as errors, monkeypatch.context() as patch:
             patch.setattr(applier, "_ENTRIES_PER_TURN", 1)
-            one.applier.appended(one.frames, None)
-            one.applier.committed(one.frames[-1].header.last_index, soon=False)
-            one.applier.wake()
-            await one.reached(one.frames[-1])
+            bench.applier.appended(bench.frames, None)
+            bench.applier.committed(bench.frames[-1].header.last_index, soon=False)
+            bench.applier.wake()
+            await bench.wait_until_applied(bench.frames[-1])
+
         assert not errors
-        version = one.store.get(row_key("t", "cold"))
+
+        version = bench.store.get(row_key("t", "cold"))
         assert version is not None
         assert version[0] == pack_value(2)
 
@@ -131,80 +154,95 @@ async def test_a_frame_that_waits_for_its_rows_is_applied_once(
 async def test_committed_entries_are_read_back_during_a_truncation(tmp_path: Path) -> None:
     """Bug: during a truncation above the commit index, the log refused reads below it. The applier failed,
     and the node stopped."""
-    async with alone(tmp_path, put("a"), put("b"), put("c")) as one:
-        disk = one.log.files.disk
+    async with applier_bench(tmp_path, put("a"), put("b"), put("c")) as bench:
+        disk = bench.log.files.disk
         assert isinstance(disk, HeldDisk)
-        committed = one.frames[1]
+        committed = bench.frames[1]
+
+        # Commit "a" and "b", and block the applier while it reads them back from the log.
         disk.held.clear()
         disk.gate.clear()
-        one.applier.committed(committed.header.last_index, soon=False)
+        bench.applier.committed(committed.header.last_index, soon=False)
         await until(disk.held.is_set, "the log is being read")
-        one.log.stage((), committed.header.last_index)
-        one.applier.appended((), committed.header.last_index)
+
+        # Truncate "c", which is not committed, and let the read continue.
+        bench.log.stage((), committed.header.last_index)
+        bench.applier.appended((), committed.header.last_index)
         disk.gate.set()
-        await one.reached(committed)
+
+        await bench.wait_until_applied(committed)
 
 
 async def test_a_frame_that_is_read_back_is_counted_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Bug: a frame that was both in memory and read back took up room for ever, until no frame was kept in
-    memory."""
-    async with alone(tmp_path, put("a"), put("b"), put("c")) as one:
-        first, second, third = one.frames
+    """Bug: a frame that was both in memory and read back counted against the memory limit forever, until no
+    frame was kept in memory any more.
+    """
+    async with applier_bench(tmp_path, put("a"), put("b"), put("c")) as bench:
+        first, second, third = bench.frames
         monkeypatch.setattr(applier, "_TAIL_BYTES_MAX", len(second.data))
-        one.applier.appended([second], None)
-        one.applier.committed(second.header.last_index, soon=False)
-        assert one.applier.applied_index < first.header.first_index, "the first frame is read back"
-        await one.reached(second)
-        one.applier.appended([third], None)
-        one.applier.committed(third.header.last_index, soon=False)
-        assert one.applier.applied_index == third.header.last_index, "the third is in memory"
+
+        # Memory has space for one frame. The second is kept there, and the first must be read back.
+        bench.applier.appended([second], None)
+        bench.applier.committed(second.header.last_index, soon=False)
+        assert bench.applier.applied_index < first.header.first_index, "the first frame is read back"
+        await bench.wait_until_applied(second)
+
+        # That space is free again, so the third frame is applied immediately, without a read.
+        bench.applier.appended([third], None)
+        bench.applier.committed(third.header.last_index, soon=False)
+        assert bench.applier.applied_index == third.header.last_index, "the third is in memory"
 
 
 async def test_applying_lets_the_event_loop_do_its_other_work_first(tmp_path: Path) -> None:
-    async with alone(tmp_path, put("a")) as one:
-        seen: list[int] = []
-        before = one.applier.applied_index
-        asyncio.get_running_loop().call_soon(lambda: seen.append(one.applier.applied_index))
-        one.applier.appended(one.frames, None)
-        one.applier.committed(one.frames[-1].header.last_index, soon=True)
-        await one.reached(one.frames[-1])
-        assert seen == [before]
+    async with applier_bench(tmp_path, put("a")) as bench:
+        applied_at_callback: list[int] = []
+        before = bench.applier.applied_index
+        asyncio.get_running_loop().call_soon(lambda: applied_at_callback.append(bench.applier.applied_index))
+
+        bench.applier.appended(bench.frames, None)
+        bench.applier.committed(bench.frames[-1].header.last_index, soon=True)
+        await bench.wait_until_applied(bench.frames[-1])
+
+        assert applied_at_callback == [before]
 
 
-@pytest.mark.parametrize("waits", [False, True], ids=["soon", "behind its rows"])
+@pytest.mark.parametrize("reads_from_disk", [False, True], ids=["in a later turn", "after a read from disk"])
 async def test_an_error_while_applying_a_frame_ends_the_replica(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, waits: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reads_from_disk: bool
 ) -> None:
     """Bug: if a frame was applied in a later turn of the event loop, an error was only logged. The next
     commit read the frame back and applied it again, on top of the results of the first attempt."""
-    condition = (VALUE, pack_value(1)) if waits else None
-    async with alone(tmp_path, encode_put("t", "cold", pack_value(2), condition)) as one:
+    condition = (VALUE, pack_value(1)) if reads_from_disk else None
+
+    async with applier_bench(tmp_path, encode_put("t", "cold", pack_value(2), condition)) as bench:
         with unhandled_errors() as errors, monkeypatch.context() as patch:
             patch.setattr(applier, "apply_data", Mock(side_effect=AssertionError("no")))
-            one.applier.appended(one.frames, None)
-            one.applier.committed(one.frames[-1].header.last_index, soon=True)
+            bench.applier.appended(bench.frames, None)
+            bench.applier.committed(bench.frames[-1].header.last_index, soon=True)
             await until(lambda: bool(errors), "it is applied")
-        assert [str(error) for error in one.failures] == ["no"]
+
+        assert [str(error) for error in bench.failures] == ["no"]
 
 
 async def test_the_next_frame_is_made_before_the_last_one_is_applied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So followers can write and sync it meanwhile."""
+    """The leader proposes first, so that followers can write and sync that frame while it applies."""
     async with one_node(config_of(tmp_path)) as node:
         assert node.replica is not None
         raft = node.replica.raft
         events: list[str] = []
-        second: list[asyncio.Task[tuple[int, int]]] = []
+        second_writes: list[asyncio.Task[tuple[int, int]]] = []
         propose, applied = raft.propose, raft.applied
 
         def proposing(frame: Frame) -> None:
-            events.append(f"made {frame.header.first_index - start}")
+            events.append(f"proposed {frame.header.first_index - start}")
             propose(frame)
-            if not second:
-                second.append(asyncio.create_task(node.write(put("b"))))
+            # The second write arrives while the first is being proposed.
+            if not second_writes:
+                second_writes.append(asyncio.create_task(node.write(put("b"))))
 
         def applying(index: int) -> None:
             events.append(f"applied {index - start}")
@@ -213,6 +251,8 @@ async def test_the_next_frame_is_made_before_the_last_one_is_applied(
         start = raft.last.index
         monkeypatch.setattr(raft, "propose", proposing)
         monkeypatch.setattr(raft, "applied", applying)
+
         await node.write(put("a"))
-        await second[0]
-        assert events == ["made 1", "made 2", "applied 1", "applied 2"]
+        await second_writes[0]
+
+        assert events == ["proposed 1", "proposed 2", "applied 1", "applied 2"]

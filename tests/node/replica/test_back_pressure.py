@@ -1,4 +1,11 @@
-"""[raft] proposal_bytes_max limits what waits for an answer. A request above the limit is refused at once."""
+"""`[raft] proposal_bytes_max` limits the memory of the requests that wait for a response.
+
+A request above the limit is refused immediately, with BackPressure. On the leader, each waiting request
+counts with its own bytes plus 256 bytes of overhead, so about 50 to 80 of the small ones here fit.
+
+A `FutureSink` receives the response to a request, as a client's connection would. A successful write yields a
+tuple of its index and its outcome.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +28,11 @@ from neumann.storage.store.store import COLD
 from tests.support.nodes import cluster, config_of, leads, one_node, put
 from tests.support.polling import until
 
-LIMIT = 20_000
+LIMIT_BYTES = 20_000
 
 
 class Stalled:
-    """While it is on, nothing is applied, so committed writes get no answer."""
+    """A switch for all appliers. While `is_on`, nothing is applied, so committed writes get no response."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.is_on = False
@@ -38,7 +45,7 @@ class Stalled:
         monkeypatch.setattr(Applier, "_run", stop_or_run)
 
     def end(self, node: Node) -> None:
-        """Apply again."""
+        """Switch the stall off, and wake this node's applier."""
         self.is_on = False
         assert node.replica is not None
         node.replica.applier.wake()
@@ -49,56 +56,61 @@ def stalled(monkeypatch: pytest.MonkeyPatch) -> Iterator[Stalled]:
     yield Stalled(monkeypatch)
 
 
-def limited(config: Config) -> Config:
-    return replace(config, raft=replace(config.raft, proposal_bytes_max=LIMIT))
+def with_small_limit(config: Config) -> Config:
+    return replace(config, raft=replace(config.raft, proposal_bytes_max=LIMIT_BYTES))
 
 
 def send(node: Node, count: int, size: int = 100) -> list[asyncio.Future[object]]:
-    """Submit writes as connections do."""
+    """Submit `count` writes of `size` bytes as connections do, and return the futures of their responses."""
     sinks = [FutureSink() for _ in range(count)]
     for number, sink in enumerate(sinks):
         node.submit_writes(sink, (0,), (put(f"{number:05d}", "x" * size),))
     return [sink.future for sink in sinks]
 
 
-async def refused_of(waiting: list[asyncio.Future[object]]) -> int:
-    """The number of refused requests; all have the same error."""
-    errors = [one.exception() for one in waiting if one.done()]
+async def count_refused(waiting: list[asyncio.Future[object]]) -> int:
+    """Count the requests that have ended, and check that each was refused with BackPressure."""
+    errors = [request.exception() for request in waiting if request.done()]
     assert all(isinstance(error, BackPressure) for error in errors)
     return len(errors)
 
 
 async def test_committed_writes_count_until_they_are_applied(tmp_path: Path, stalled: Stalled) -> None:
     """Bug: only queued writes counted. With a slow apply, a leader framed and held any number of writes."""
-    async with one_node(limited(config_of(tmp_path))) as node:
+    async with one_node(with_small_limit(config_of(tmp_path))) as node:
+        # Send 200 writes in 40 groups, so that the first ones get into frames.
         stalled.is_on = True
         waiting: list[asyncio.Future[object]] = []
         for _ in range(40):
             waiting += send(node, 5)
             await asyncio.sleep(0.005)
+
         assert node.replica is not None
         assert len(node.replica.proposer.pending) > 1, "some are framed"
-        refused = await refused_of(waiting)
+        refused = await count_refused(waiting)
         assert 100 < refused < 190
+
+        # Once the accepted writes are applied, their memory is free again.
         stalled.end(node)
-        ended = await asyncio.gather(*waiting, return_exceptions=True)
-        assert sum(isinstance(end, tuple) for end in ended) == 200 - refused
-        assert all(isinstance(end, tuple) for end in await asyncio.gather(*send(node, 20))), "there is room"
+        responses = await asyncio.gather(*waiting, return_exceptions=True)
+        assert sum(isinstance(response, tuple) for response in responses) == 200 - refused
+        later_responses = await asyncio.gather(*send(node, 20))
+        assert all(isinstance(response, tuple) for response in later_responses)
         assert node.replica.proposer._unanswered_bytes == 0
 
 
 async def test_a_single_write_above_the_limit_is_taken(tmp_path: Path) -> None:
-    """Otherwise its client would hear "try again" for ever."""
-    async with one_node(limited(config_of(tmp_path))) as node:
-        [written] = send(node, 1, size=10 * LIMIT)
+    """Otherwise its client would be told to try again forever."""
+    async with one_node(with_small_limit(config_of(tmp_path))) as node:
+        [written] = send(node, 1, size=10 * LIMIT_BYTES)
         await written
 
 
 async def test_a_single_read_above_the_limit_is_taken(tmp_path: Path) -> None:
-    """Bug: a read of very many rows was refused for ever, although nothing else was waiting."""
-    async with one_node(limited(config_of(tmp_path))) as node:
+    """Bug: a read of very many rows was refused forever, although nothing else was waiting."""
+    async with one_node(with_small_limit(config_of(tmp_path))) as node:
         sink = FutureSink()
-        node.submit_gets(sink, range(LIMIT), [row_key("t", "a")] * LIMIT, stale=False)
+        node.submit_gets(sink, range(LIMIT_BYTES), [row_key("t", "a")] * LIMIT_BYTES, stale=False)
         assert await sink.future is None
         assert node.replica is not None
         assert node.replica.reader._waiting_bytes == 0
@@ -106,7 +118,7 @@ async def test_a_single_read_above_the_limit_is_taken(tmp_path: Path) -> None:
 
 @pytest.mark.integration
 async def test_a_run_that_needs_two_frames_is_counted_once(tmp_path: Path) -> None:
-    """Bug: the first frame released the bytes of the whole run, so the count fell below zero."""
+    """Bug: the first frame released the bytes of all commands of a request, so the count fell below zero."""
     commands = [put(str(number), "x" * 900_000) for number in range(20)]
     assert sum(map(len, commands)) > FRAME_BODY_BYTES_MAX
 
@@ -119,12 +131,14 @@ async def test_a_run_that_needs_two_frames_is_counted_once(tmp_path: Path) -> No
 
 
 async def test_bad_commands_leave_nothing_behind(tmp_path: Path) -> None:
-    async with one_node(limited(config_of(tmp_path))) as node:
+    async with one_node(with_small_limit(config_of(tmp_path))) as node:
         for _ in range(50):
             sink = FutureSink()
+            # 0xC1 is never valid in MessagePack.
             node.submit_writes(sink, (0, 1, 2), (put("a"), b"\xc1" * 1000, put("b")))
             await node.write(put("c"))
             assert isinstance(sink.future.exception(), BadInput)
+
         assert node.replica is not None
         assert node.replica.proposer._unanswered_bytes == 0
 
@@ -133,9 +147,11 @@ async def test_bad_commands_leave_nothing_behind(tmp_path: Path) -> None:
 async def test_a_follower_limits_the_writes_that_it_forwards(tmp_path: Path, stalled: Stalled) -> None:
     """Bug: writes that came over HTTP were forwarded without a limit."""
     async with cluster(tmp_path) as running:
-        leader = next(one.node for one in running if leads(one.node))
-        follower = next(one.node for one in running if not leads(one.node))
-        follower._forwarded._bytes_max = LIMIT
+        leader = next(member.node for member in running if leads(member.node))
+        follower = next(member.node for member in running if not leads(member.node))
+        follower._forwarded._bytes_max = LIMIT_BYTES
+
+        # The follower forwards the first few of 20 writes, and refuses the others and all later ones.
         stalled.is_on = True
         writing = [asyncio.create_task(follower.write(put(f"{number}"))) for number in range(20)]
         await asyncio.sleep(0)
@@ -143,12 +159,14 @@ async def test_a_follower_limits_the_writes_that_it_forwards(tmp_path: Path, sta
         await asyncio.sleep(0.05)
         refused = sum(isinstance(task.exception(), BackPressure) for task in writing if task.done())
         assert 10 < refused < 20
-        assert await refused_of(overflow) == 5
+        assert await count_refused(overflow) == 5
+
+        # The forwarded writes succeed once the nodes apply again.
         stalled.is_on = False
-        for one in running:
-            stalled.end(one.node)
-        ended = await asyncio.gather(*writing, return_exceptions=True)
-        assert sum(isinstance(end, tuple) for end in ended) == 20 - refused
+        for member in running:
+            stalled.end(member.node)
+        responses = await asyncio.gather(*writing, return_exceptions=True)
+        assert sum(isinstance(response, tuple) for response in responses) == 20 - refused
         assert follower._forwarded._bytes == 0
         assert leader is not follower
 
@@ -158,30 +176,39 @@ async def test_a_follower_limits_the_writes_that_it_forwards(tmp_path: Path, sta
 async def test_reads_that_wait_for_the_disk_count(tmp_path: Path, stale: bool) -> None:
     """Bug: linearizable reads counted only until their index was applied, and stale ones never. So any number
     of reads could wait for a slow disk."""
-    config = limited(config_of(tmp_path))
+    config = with_small_limit(config_of(tmp_path))
     config = replace(config, store=replace(config.store, cache_bytes_max=0))
-    row, gate = row_key("t", "a"), threading.Event()
+    row = row_key("t", "a")
+    gate = threading.Event()
+
     async with one_node(config) as node:
+        # Move the row into a table file, so that each read of it needs the disk.
         await node.write(put("a", 7))
         await node.snapshot()
+
         replica = node.replica
         assert replica is not None
         store, reader = replica.store, replica.reader
         await until(lambda: store.peek(row) is COLD, "it is in a table")
+
+        # Block the I/O thread for reads, and send 200 reads.
         replica.io_threads.read.submit(gate.wait, lambda *_: None)
+
         sinks = [FutureSink() for _ in range(200)]
         try:
             for sink in sinks:
                 node.submit_gets(sink, (0,), (row,), stale=stale)
                 await asyncio.sleep(0.001)
-            refused = await refused_of([sink.future for sink in sinks])
+            refused = await count_refused([sink.future for sink in sinks])
             assert 100 < refused < 190
-            assert reader._waiting_bytes <= LIMIT
+            assert reader._waiting_bytes <= LIMIT_BYTES
         finally:
             gate.set()
-        found = await asyncio.gather(*(sink.future for sink in sinks), return_exceptions=True)
-        assert sum(not isinstance(end, BaseException) for end in found) == 200 - refused
+
+        # The accepted reads succeed, and then a new one is accepted.
+        responses = await asyncio.gather(*(sink.future for sink in sinks), return_exceptions=True)
+        assert sum(not isinstance(response, BaseException) for response in responses) == 200 - refused
         assert reader._waiting_bytes == 0
         sink = FutureSink()
         node.submit_gets(sink, (0,), (row,), stale=stale)
-        assert await sink.future is not None, "there is room"
+        assert await sink.future is not None, "the memory is free again"

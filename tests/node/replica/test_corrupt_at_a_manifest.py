@@ -1,7 +1,10 @@
-"""The log is damaged exactly where the newest manifest's point is (decisions: The log).
+"""The log is corrupt exactly at the marker of the newest manifest, where a start would resume it.
 
-That touches no vote. The node goes back to the previous manifest, keeps a floor, and gets the rest from the
-leader. A node without peers refuses to start, and changes nothing.
+The vote is not affected. The node goes back to the previous manifest, and gets the rest from the leader.
+Until then it has a *floor*: a (term, index) that its log must reach again before it may campaign. A node
+without peers refuses to start, and changes nothing. See "The log" in docs/internals/decisions.md.
+
+A `Witness` is a simulated cluster that records the disk of one machine, `watched`.
 """
 
 from __future__ import annotations
@@ -21,22 +24,41 @@ from tests.sim.machine import Machine, Rotten
 
 pytestmark = pytest.mark.integration
 
+NO_FLOOR = (0, 0)
 
-def corruption(machine: Machine, how: str) -> int:
-    """Damage the marker of the newest manifest, and return that manifest's index. Either flip a bit in its
-    header and one in the next frame's header, which repeats its chain value; or cut the file inside it."""
-    disk, paths = machine.disk, machine.paths
-    index = max(point[0] for name in disk.list(paths.store) if (point := names.parse_manifest(name)))
-    segments = [(parsed[1], name) for name in disk.list(paths.wal) if (parsed := names.parse_segment(name))]
-    name = max(name for first, name in segments if first <= index)
-    path, offset = f"{paths.wal}/{name}", SEGMENT_HEADER_BYTES
+
+def newest_manifest_index(machine: Machine) -> int:
+    points = map(names.parse_manifest, machine.disk.list(machine.paths.store))
+    return max(point[0] for point in points if point)
+
+
+def segment_with(machine: Machine, index: int) -> str:
+    """Return the path of the log segment that holds this index."""
+    wal = machine.paths.wal
+    first_indexes = {
+        name: parsed[1] for name in machine.disk.list(wal) if (parsed := names.parse_segment(name))
+    }
+    name = max(name for name, first_index in first_indexes.items() if first_index <= index)
+    return f"{wal}/{name}"
+
+
+def corrupt_newest_marker(machine: Machine, how: str) -> int:
+    """Corrupt the frame with the marker of the newest manifest, and return that manifest's index."""
+    disk = machine.disk
+    index = newest_manifest_index(machine)
+    path = segment_with(machine, index)
+
     data = read_file(disk, path)
+    offset = SEGMENT_HEADER_BYTES
     while (header := frame_format.decode_header(data, offset)).last_index < index:
         offset += header.frame_bytes
+
     if how == "flipped":
+        # Flip a bit in its header, and one in the next frame's header, which repeats its chain value.
         disk.flip(path, offset + 1, 0)
         disk.flip(path, offset + header.frame_bytes + 9, 0)
     else:
+        # Cut the file inside the frame.
         file = disk.open(path, write=True)
         file.truncate(offset + 10)
         file.sync()
@@ -44,14 +66,16 @@ def corruption(machine: Machine, how: str) -> int:
 
 
 def log_of(machine: Machine) -> dict[str, bytes]:
-    """All segments of its log."""
+    """Return the content of each segment of the machine's log, by name."""
     wal = machine.paths.wal
     return {name: read_file(machine.disk, f"{wal}/{name}") for name in machine.disk.list(wal)}
 
 
 async def until_the_marker_is_inside(world: Witness, writer: Machine, machine: Machine) -> None:
-    """Write until the machine's newest manifest belongs to no published snapshot, whose marker would end a
-    segment."""
+    """Write until the marker of the machine's newest manifest is in the middle of a segment.
+
+    That is the case if its snapshot is not published, because the marker of a published one ends a segment.
+    """
     member = world.replica(machine)
     assert member is not None
     for _ in range(60):
@@ -65,12 +89,12 @@ async def until_the_marker_is_inside(world: Witness, writer: Machine, machine: M
 
 @pytest.mark.parametrize("how", ["flipped", "cut"])
 def test_one_of_three_goes_back_to_the_manifest_before_and_is_supplied(how: str) -> None:
-    """It was refused at the start, and only a rejoin, with all of its data sent again, helped."""
-    world = make(Witness, "member", 3)
+    """Bug: the start was refused, and only a rejoin, which sends all of the node's data again, helped."""
+    world = make(Witness, "member", seed=3)
 
     def is_supplied() -> bool:
-        member = world.replica(world.watched)  # another one after an installed snapshot
-        return member is not None and member.raft.floor == (0, 0)
+        member = world.replica(world.watched)  # The install of a snapshot replaces the replica.
+        return member is not None and member.raft.floor == NO_FLOOR
 
     async def script() -> None:
         first, watched = world.node("n1"), world.watched
@@ -81,19 +105,28 @@ def test_one_of_three_goes_back_to_the_manifest_before_and_is_supplied(how: str)
         assert member is not None
         await world.write(first, 2)
         await world.settled()
+
+        # Corrupt the log while the node is down.
         await world.stop(watched)
-        index = corruption(watched, how)
+        index = corrupt_newest_marker(watched, how)
         await world.write(first, 3)
         watched.rotten["of the log"] = Rotten("segment", 0)
+
+        # It starts from the previous manifest, with a floor.
         await world.start(watched)
-        back = world.replica(watched)
-        assert back is not None
-        assert back.raft.floor != (0, 0)
-        assert back.manifest.point.index < index
+        restarted = world.replica(watched)
+        assert restarted is not None
+        assert restarted.raft.floor != NO_FLOOR
+        assert restarted.manifest.point.index < index
+
+        # The leader supplies the rest.
         await world.until(is_supplied, LIMIT_S, "the leader has supplied it")
         await world.settled()
-        back = world.replica(watched)
-        assert back is not None and back.manifest.point.index >= index, "the snapshot is there again"
+        restarted = world.replica(watched)
+        assert restarted is not None
+        assert restarted.manifest.point.index >= index, "the snapshot is there again"
+
+        # From now on the simulation tolerates no corruption, and the node must survive another restart.
         watched.made_whole()
         await world.stop(watched)
         await world.start(watched)
@@ -105,7 +138,7 @@ def test_one_of_three_goes_back_to_the_manifest_before_and_is_supplied(how: str)
 
 
 def test_a_sole_voter_refuses_and_names_the_restore_command() -> None:
-    world = make(Witness, "alone", 3)
+    world = make(Witness, "alone", seed=3)
 
     async def script() -> None:
         (machine,) = world.machines
@@ -115,12 +148,15 @@ def test_a_sole_voter_refuses_and_names_the_restore_command() -> None:
         await world.write(machine, 2)
         await world.settled()
         await world.stop(machine)
-        corruption(machine, "flipped")
-        before = log_of(machine)
+
+        corrupt_newest_marker(machine, "flipped")
+        log_before = log_of(machine)
+
         with pytest.raises(Corrupt, match="can't be resumed") as refused:
             await world.start(machine)
+
         assert "neumann-admin restore" in refused.value.remedy
-        assert log_of(machine) == before
+        assert log_of(machine) == log_before
 
     with world:
         logging.getLogger("neumann").setLevel(logging.CRITICAL)

@@ -1,4 +1,11 @@
-"""`open` deletes exactly the overdue rows, in batches, and without reading the other records."""
+"""`neumann.open` deletes exactly the overdue rows, in batches, and without reading all expiry records.
+
+Each expiring row has a *record* in an internal table. A *pass* reads that whole table. To avoid one at a
+start, the node keeps the earliest records in the file raft/expiry, called the *note*.
+
+With the `clock` fixture, setting `passed_s` lets that much time pass in all, and setting `wall_s` steps only
+the wall clock. `gone` waits until a row of the table "t" is deleted.
+"""
 
 from __future__ import annotations
 
@@ -15,17 +22,17 @@ from tests.node.replica.expiring import gone
 pytestmark = pytest.mark.integration
 
 DAY_S = 86_400
-NOTED = 20
+NOTE_RECORDS_MAX = 20
 
 
 @pytest.fixture(autouse=True)
 def small_note(monkeypatch):
-    monkeypatch.setattr(expiry_note, "_RECORDS_MAX", NOTED)
+    monkeypatch.setattr(expiry_note, "_RECORDS_MAX", NOTE_RECORDS_MAX)
 
 
 @pytest.fixture
-def passes(monkeypatch):
-    """Counts the pages that passes over the table read."""
+def pages_read(monkeypatch):
+    """A list with one item for each page of the table that a pass has read."""
     pages = []
     read_table = Expiry._read_table
 
@@ -41,9 +48,10 @@ async def keys(db, table="t"):
     return [row.key async for row in db.scan(table)]
 
 
-async def test_open_finds_the_overdue_rows_without_a_pass(tmp_path, clock, passes):
+async def test_open_finds_the_overdue_rows_without_a_pass(tmp_path, clock, pages_read):
     async with neumann.open(tmp_path) as db:
-        await db.batch([Put("sessions", str(n), n, expires_in=DAY_S) for n in range(5 * NOTED)])
+        # There are more records than the note holds. The rows of "t" are named for what happens to them.
+        await db.batch([Put("sessions", str(n), n, expires_in=DAY_S) for n in range(5 * NOTE_RECORDS_MAX)])
         await db.put("t", "flushed", 1, expires_in=100)
         await db.put("t", "soon", 1, expires_in=250)
         await db.increment("t", "counter", expires_in=100)
@@ -54,13 +62,17 @@ async def test_open_finds_the_overdue_rows_without_a_pass(tmp_path, clock, passe
         await db.snapshot()
         await db.batch([Extend("t", "extended", extended, DAY_S), Extend("t", "shortened", shortened, 100)])
         await db.put("t", "unflushed", 1, expires_in=100)
-    passes.clear()
+
+    # Open after 200 seconds. The note is enough, also for the row that is due next.
+    pages_read.clear()
     clock.passed_s = 200
     async with neumann.open(tmp_path) as db:
         assert await keys(db) == ["extended", "soon"]
         clock.passed_s = 251
         await gone(db, "soon")
-        assert not passes
+        assert not pages_read
+
+        # Later rows expire on time too.
         clock.wall_s = 10 * DAY_S  # The first pass must ignore a step that came after the start.
         await db.put("t", "late", 1, expires_in=1000)
         clock.passed_s = 1300
@@ -73,6 +85,7 @@ async def test_open_finds_the_overdue_rows_without_a_pass(tmp_path, clock, passe
 @pytest.mark.parametrize("fault", ["missing", "torn", "outdated", "foreign", "directory"])
 async def test_a_note_that_does_not_fit_hides_no_row(tmp_path, clock, fault):
     note = tmp_path / "data/raft/expiry"
+    # Get the note of another store, and one from before this store's snapshot.
     async with neumann.open(tmp_path / "other") as db:
         await db.put("t", "k", 1)
         await db.snapshot()
@@ -81,6 +94,8 @@ async def test_a_note_that_does_not_fit_hides_no_row(tmp_path, clock, fault):
         await db.node.replica.io_threads.io.run(lambda: None)
         outdated = note.read_bytes()
         await db.snapshot()
+
+    # Replace the note.
     contents = {
         "torn": note.read_bytes()[:-1],
         "outdated": outdated,
@@ -91,49 +106,56 @@ async def test_a_note_that_does_not_fit_hides_no_row(tmp_path, clock, fault):
         note.write_bytes(contents[fault])
     elif fault == "directory":
         note.mkdir()
+
     clock.passed_s = 200
     async with neumann.open(tmp_path / "data") as db:
         assert await keys(db) == []
 
 
-async def test_a_snapshot_during_a_pass_is_not_lost(tmp_path, clock, passes):
+async def test_a_snapshot_during_a_pass_is_not_lost(tmp_path, clock, pages_read):
     async with neumann.open(tmp_path) as db:
+        # A pass begins before a row is written, and ends after its snapshot, without having seen its record.
         note_file = db.node.replica.expiry._note_file
         result = expiry_note.Note(await db.index())
         note_file.begin_pass()
         await db.put("t", "k", 1, expires_in=100)
         await db.snapshot()
         note_file.end_pass(result)
-    passes.clear()
+
+    pages_read.clear()
     clock.passed_s = 200
     async with neumann.open(tmp_path) as db:
         assert await keys(db) == []
-        assert not passes
+        assert not pages_read
 
 
 async def test_more_overdue_rows_than_the_note_holds_go_in_a_few_entries(tmp_path, clock):
     async with neumann.open(tmp_path) as db:
         await db.batch([Put("t", str(n), n, expires_in=100 + n / 100) for n in range(500)])
+        # Rows 20 to 39 are rewritten and keep their expiry. Row 7 loses its expiry, and row 8 is deleted.
         await asyncio.gather(*(db.increment("t", str(n)) for n in range(20, 40)))
         await db.put("t", "7", "permanent")
         await db.delete("t", "8")
         await db.snapshot()
-        before = await db.index()
+        index_before = await db.index()
+
     clock.passed_s = 200
     async with neumann.open(tmp_path) as db:
         assert await keys(db) == ["7"]
         assert await keys(db, command.EXPIRY_TABLE) == []
-        assert await db.index() - before < 15
+        assert await db.index() - index_before < 15
 
 
 async def test_a_row_that_is_rewritten_at_the_last_moment_blocks_no_other(tmp_path, clock, monkeypatch):
     async with neumann.open(tmp_path) as db:
         await db.batch([Put("t", str(n), n, expires_in=100) for n in range(10)])
         await db.increment("t", "3")
+
     batches = []
     submit = Expiry._submit
 
     def after_a_write(self, batch, deletions):
+        """Submit the batch of deletions, but make row 7 permanent just before the first one."""
         if not batches:
             submit(self, [(command.PUT, "t", "7", None, command.pack_value("permanent"))], [])
         batches.append(command.batch(batch))
@@ -144,6 +166,9 @@ async def test_a_row_that_is_rewritten_at_the_last_moment_blocks_no_other(tmp_pa
     async with neumann.open(tmp_path) as db:
         assert await keys(db) == ["7"]
         assert await keys(db, command.EXPIRY_TABLE) == []
+
+    # These batches are recognized as expiry, but not if they also delete an unrelated row.
     assert all(map(command.is_expiry, batches))
     other_row = command.DELETE, "t", "other", (command.REVISION, 1), None
-    assert not command.is_expiry(command.batch([*batches[0][-1], other_row]))
+    first_operations = batches[0][-1]
+    assert not command.is_expiry(command.batch([*first_operations, other_row]))

@@ -1,4 +1,8 @@
-"""How late rows expire, in the virtual time of a simulated cluster."""
+"""How late rows expire, in the virtual time of a simulated cluster (a `World`).
+
+Each expiring row has an expiry record, and the leader checks the due ones at each tick of its timer. A record
+is *replaced* if its row was written again since.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +17,7 @@ from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
 
-TICK_S = 0.025  # of the simulation's settings
+TICK_S = 0.025  # The interval of that timer in the simulation's settings.
 REPLACED = 40
 
 
@@ -25,9 +29,13 @@ def test_an_idle_leader_skips_no_tick_while_due_records_wait(monkeypatch):
     async def main():
         await form(world)
         db = SimStore(world._setting())
+
+        # Forty replaced records are due just before that of the row "last".
         await db.batch([Put("t", f"k{n}", 1, expires_in=5) for n in range(REPLACED)])
         await db.batch([Put("t", f"k{n}", 2, expires_in=300) for n in range(REPLACED)])
         await db.put("t", "last", 1, expires_in=5)
+
+        # The leader checks one record a tick. It may take 40 % longer than that.
         await asyncio.sleep(5 + 1.4 * REPLACED * TICK_S)
         assert await db.get("t", "last") is None
 

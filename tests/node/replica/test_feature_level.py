@@ -1,4 +1,8 @@
-"""Feature levels: the leader raises the level when all members support the higher one, and not before."""
+"""The leader raises the cluster's feature level when all members support the higher one, and not before.
+
+The feature level says which formats the members may write. FEATURE_LEVEL is the highest that this release
+supports, and a marker in the log raises the level of the cluster.
+"""
 
 from __future__ import annotations
 
@@ -17,35 +21,37 @@ from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 
-NEXT = FEATURE_LEVEL + 1
+NEXT_LEVEL = FEATURE_LEVEL + 1
 
 
 def test_a_manifest_of_a_higher_level_is_refused() -> None:
-    data = manifest_format.encode(MANIFEST._replace(feature_level=NEXT))
-    with pytest.raises(FormatTooNew, match=f"/m: feature level {NEXT}; .* up to {FEATURE_LEVEL}"):
+    data = manifest_format.encode(MANIFEST._replace(feature_level=NEXT_LEVEL))
+    with pytest.raises(FormatTooNew, match=f"/m: feature level {NEXT_LEVEL}; .* up to {FEATURE_LEVEL}"):
         manifest_format.decode(data, "/m")
 
 
 async def test_a_node_without_the_cluster_s_level_stops_and_names_it(tmp_path: Path) -> None:
-    """It would shape files differently, and take the other replicas for diverged."""
+    """If it continued, it would write other files than its peers, and take those peers for diverged."""
     async with one_node(config_of(tmp_path)) as node:
-        own = node.replica
-        assert own is not None
-        before = own.manifest
-        own.proposer.propose_now(Marker(snapshot=True, feature_level=NEXT))
-        await until(lambda: own.failure is not None, "it stops")
-        assert isinstance(own.failure, FormatTooNew)
-        assert f"feature level {NEXT}" in str(own.failure)
-        assert str(NEXT) in own.failure.remedy
-        assert own.manifest == before
+        replica = node.replica
+        assert replica is not None
+        manifest_before = replica.manifest
+
+        replica.proposer.propose_now(Marker(snapshot=True, feature_level=NEXT_LEVEL))
+        await until(lambda: replica.failure is not None, "it stops")
+
+        assert isinstance(replica.failure, FormatTooNew)
+        assert f"feature level {NEXT_LEVEL}" in str(replica.failure)
+        assert str(NEXT_LEVEL) in replica.failure.remedy
+        assert replica.manifest == manifest_before
         assert not node.serving()[0]
 
 
 async def test_one_member_without_the_level_holds_it_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """First only the leader runs a release that knows one level more, and then all nodes."""
-    announced: dict[str, int] = {}
+    """First only the leader runs a release that knows one more level, and then all nodes do."""
+    announced: dict[str, int] = {}  # The level that a node reports to its peers, by node id.
     status = Replica.status
 
     def reported(self: Replica) -> object:
@@ -54,17 +60,23 @@ async def test_one_member_without_the_level_holds_it_back(
 
     monkeypatch.setattr(Replica, "status", reported)
     async with cluster(tmp_path) as running:
-        leader = next(one.node for one in running if leads(one.node))
+        leader = next(member.node for member in running if leads(member.node))
         assert leader.replica is not None
-        own = leader.replica.duties
-        names = {one.node.config.node.id for one in running}
-        others = sorted(names - {leader.config.node.id})
-        for ready in ([], others[:1]):
-            announced |= dict.fromkeys(ready, NEXT)
+        duties = leader.replica.duties
+        names = {member.node.config.node.id for member in running}
+        followers = sorted(names - {leader.config.node.id})
+
+        # The level stays while no follower, or only one, supports the next.
+        for upgraded in ([], followers[:1]):
+            announced |= dict.fromkeys(upgraded, NEXT_LEVEL)
             for _ in range(2):
                 await leader.barrier()
-            assert own._feature_level(NEXT) == FEATURE_LEVEL
-        announced |= dict.fromkeys(others, NEXT)
-        await until(lambda: own._feature_level(NEXT) == NEXT, "all have announced it")
-        await running[[one.node.config.node.id for one in running].index(others[0])].stop()
-        await until(lambda: own._feature_level(NEXT) == FEATURE_LEVEL, "one is away")
+            assert duties._feature_level(NEXT_LEVEL) == FEATURE_LEVEL
+
+        # It rises when both do.
+        announced |= dict.fromkeys(followers, NEXT_LEVEL)
+        await until(lambda: duties._feature_level(NEXT_LEVEL) == NEXT_LEVEL, "all have announced it")
+
+        # A member that is down holds it back again.
+        await next(member for member in running if member.node.config.node.id == followers[0]).stop()
+        await until(lambda: duties._feature_level(NEXT_LEVEL) == FEATURE_LEVEL, "one is away")

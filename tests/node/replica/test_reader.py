@@ -1,5 +1,9 @@
-"""Linearizable reads: a leader confirms them in rounds, a follower asks the leader for an index. No read gets
-an index from before it came."""
+"""Linearizable reads never use a read index from before they arrived.
+
+A read first obtains a *read index*, and then waits until its node has applied that index. A leader confirms
+the index with a majority, in rounds. A follower asks the leader for it; that request is called a *question*
+here. Most tests drive a `Reader` alone, and answer its questions themselves. The last ones use real nodes.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,7 @@ ROW = row_key("t", "a")
 
 
 class _Leader:
-    """A network on which the test answers the questions to the leader."""
+    """A fake network, which turns each question to the leader into a future for the test to resolve."""
 
     def __init__(self) -> None:
         self.questions: list[asyncio.Future[int]] = []
@@ -52,9 +56,13 @@ class _Leader:
         return await self.questions[-1]
 
 
-class Desk(LoneContext):
-    """A reader over an empty store. `questions` are those to the leader that the test has not answered
-    yet."""
+class ReaderBench(LoneContext):
+    """A follower's `Reader` over an empty store, without the rest of the replica.
+
+    Attributes:
+        questions: One future for each question so far. The test sets a read index or an error on it.
+        core: The Raft state machine, which `elect` can make the leader.
+    """
 
     def __init__(self, directory: Path) -> None:
         env, leader = real_env(), _Leader()
@@ -73,7 +81,7 @@ class Desk(LoneContext):
         return "leader:1"
 
     def pump(self) -> None:
-        """Carry out a Ready of the core, as far as it concerns reads."""
+        """Carry out the output of the core, as far as it concerns reads."""
         while (ready := self.core.ready()) is not None:
             make_durable(self.core, ready)
             if ready.lost_reads:
@@ -84,15 +92,15 @@ class Desk(LoneContext):
         for _ in range(2 * ELECTION_TICKS):
             self.core.tick()
         self.pump()
-        self.core.step("a", vote_reply(self.core.term + 1, True, True))
+        self.core.step("a", vote_reply(self.core.term + 1, granted=True, pre=True))
         self.pump()
-        self.core.step("a", vote_reply(self.core.term, True, False))
+        self.core.step("a", vote_reply(self.core.term, granted=True, pre=False))
         self.pump()
         assert self.core.role == "leader"
         assert not self.core.own_term_committed
 
     def read(self) -> asyncio.Future[Any]:
-        """Read a row that does not exist."""
+        """Submit a read of a row that does not exist, and return the future of its response."""
         sink = FutureSink()
         self.reader.submit(sink, (0,), (ROW,))
         return sink.future
@@ -104,145 +112,164 @@ class Desk(LoneContext):
 
 
 @pytest.fixture
-async def desk(tmp_path: Path) -> AsyncIterator[Desk]:
-    made = Desk(tmp_path)
-    yield made
-    made.reader.stop(Unavailable("the test is over"))
-    made.close()
-    assert not made.failures
+async def bench(tmp_path: Path) -> AsyncIterator[ReaderBench]:
+    reader_bench = ReaderBench(tmp_path)
+    yield reader_bench
+    reader_bench.reader.stop(Unavailable("the test is over"))
+    reader_bench.close()
+    assert not reader_bench.failures
 
 
-async def turn() -> None:
+async def run_pending_callbacks() -> None:
     """Let the event loop run everything that is due."""
     for _ in range(10):
         await asyncio.sleep(0)
 
 
-async def test_one_question_serves_all_waiting_reads(desk: Desk) -> None:
-    first = [desk.read() for _ in range(5)]
-    await turn()
-    assert len(desk.questions) == 1
-    later = [desk.read() for _ in range(5)]
-    barrier = desk.reader.barrier()
-    await turn()
-    assert len(desk.questions) == 1, "the next one waits for the answer"
-    desk.questions[0].set_result(0)
-    await turn()
-    assert all(one.done() for one in first)
-    assert len(desk.questions) == 2
-    desk.questions[1].set_result(0)
-    await turn()
-    assert all(one.done() for one in later)
+async def test_one_question_serves_all_waiting_reads(bench: ReaderBench) -> None:
+    first = [bench.read() for _ in range(5)]
+    await run_pending_callbacks()
+    assert len(bench.questions) == 1
+
+    # Reads that arrive meanwhile need a second question.
+    later = [bench.read() for _ in range(5)]
+    barrier = bench.reader.barrier()
+    await run_pending_callbacks()
+    assert len(bench.questions) == 1, "the next question waits for the answer"
+
+    bench.questions[0].set_result(0)
+    await run_pending_callbacks()
+    assert all(future.done() for future in first)
+    assert len(bench.questions) == 2
+
+    bench.questions[1].set_result(0)
+    await run_pending_callbacks()
+    assert all(future.done() for future in later)
     assert barrier.done()
 
 
-async def test_an_earlier_request_does_not_serve_a_read(desk: Desk) -> None:
-    """The index in that answer may be older than a write that was acknowledged before the read came."""
-    early = desk.read()
-    await turn()
-    late = desk.read()
-    desk.questions[0].set_result(3)
-    desk.apply(3)
-    await turn()
+async def test_an_earlier_request_does_not_serve_a_read(bench: ReaderBench) -> None:
+    """The index in that answer may be older than a write that was acknowledged before the read arrived."""
+    early = bench.read()
+    await run_pending_callbacks()
+    late = bench.read()
+
+    bench.questions[0].set_result(3)
+    bench.apply(3)
+    await run_pending_callbacks()
     assert early.done()
     assert not late.done()
-    desk.questions[1].set_result(4)
-    await turn()
-    assert not late.done(), "the state is behind the index"
-    desk.apply(4)
-    await turn()
+
+    bench.questions[1].set_result(4)
+    await run_pending_callbacks()
+    assert not late.done(), "index 4 is not applied yet"
+
+    bench.apply(4)
+    await run_pending_callbacks()
     assert late.done()
 
 
 @pytest.mark.parametrize("error", [Unavailable("x"), OutcomeUnknown("x"), NotLeader("x")])
-async def test_a_failed_question_is_repeated(desk: Desk, error: NeumannError) -> None:
-    read = desk.read()
-    await turn()
-    desk.questions[0].set_exception(error)
-    await until(lambda: len(desk.questions) == 2, "again")
-    joined = desk.read()
-    await turn()
-    desk.questions[1].set_exception(error)
-    await until(lambda: len(desk.questions) == 3, "again")
-    desk.questions[2].set_result(0)
-    await turn()
+async def test_a_failed_question_is_repeated(bench: ReaderBench, error: NeumannError) -> None:
+    read = bench.read()
+    await run_pending_callbacks()
+    bench.questions[0].set_exception(error)
+    await until(lambda: len(bench.questions) == 2, "again")
+
+    joined = bench.read()
+    await run_pending_callbacks()
+    bench.questions[1].set_exception(error)
+    await until(lambda: len(bench.questions) == 3, "again")
+
+    bench.questions[2].set_result(0)
+    await run_pending_callbacks()
     assert read.done()
     assert joined.done()
 
 
 async def test_a_read_that_times_out_without_a_leader_reports_why(
-    desk: Desk, monkeypatch: pytest.MonkeyPatch
+    bench: ReaderBench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reader, "LEADER_WAIT_S", 0.05)
-    waiting, barrier = desk.read(), desk.reader.barrier()
-    asked = 0
+    waiting, barrier = bench.read(), bench.reader.barrier()
+
+    # Fail every question until the read gives up.
+    answered = 0
     while not waiting.done():
         await asyncio.sleep(0.01)
-        for question in desk.questions[asked:]:
-            asked += 1
+        for question in bench.questions[answered:]:
+            answered += 1
             question.set_exception(Unavailable("nobody leads"))
+
     for ended in (waiting, barrier):
         with pytest.raises(Unavailable, match="nobody leads"):
             await ended
 
 
-async def test_another_history_at_the_leaders_address_is_reported(desk: Desk) -> None:
-    read = desk.read()
-    await turn()
-    desk.questions[0].set_exception(WrongHistory("another cluster"))
+async def test_another_history_at_the_leaders_address_is_reported(bench: ReaderBench) -> None:
+    read = bench.read()
+    await run_pending_callbacks()
+    bench.questions[0].set_exception(WrongHistory("another cluster"))
     with pytest.raises(WrongHistory):
         await read
 
 
-async def test_reads_of_a_former_leader_go_to_the_next_one(desk: Desk) -> None:
+async def test_reads_of_a_former_leader_go_to_the_next_one(bench: ReaderBench) -> None:
     """Bug: after a loss of leadership, only the reads of the current round were asked again. The others
     waited for an index that might never be applied."""
-    desk.elect()
-    first = desk.read()
-    await turn()
-    second, asked = desk.read(), desk.reader.read_index()
-    await turn()
-    desk.core.step_down("the test wants it")
-    desk.pump()
-    await turn()
+    bench.elect()
+    first = bench.read()
+    await run_pending_callbacks()
+    second, peer_question = bench.read(), bench.reader.read_index()
+    await run_pending_callbacks()
+
+    # The node steps down. Its own reads become one question, and another node's question is refused.
+    bench.core.step_down("the test wants it")
+    bench.pump()
+    await run_pending_callbacks()
+
     assert not first.done()
     assert not second.done()
-    assert len(desk.questions) == 1
+    assert len(bench.questions) == 1
     with pytest.raises(NotLeader):
-        await asked
-    desk.questions[0].set_result(0)
-    await turn()
+        await peer_question
+
+    bench.questions[0].set_result(0)
+    await run_pending_callbacks()
     assert first.done()
     assert second.done()
 
 
-async def test_a_follower_forwards_no_question(desk: Desk) -> None:
+async def test_a_follower_forwards_no_question(bench: ReaderBench) -> None:
     with pytest.raises(NotLeader):
-        await desk.reader.read_index()
-    await turn()
-    assert not desk.questions
+        await bench.reader.read_index()
+    await run_pending_callbacks()
+    assert not bench.questions
 
 
-async def test_waiting_reads_are_limited_and_end_with_the_replica(desk: Desk) -> None:
-    waiting = [desk.read() for _ in range(60)]
-    await turn()
-    refused = [one for one in waiting if one.done()]
+async def test_waiting_reads_are_limited_and_end_with_the_replica(bench: ReaderBench) -> None:
+    # At 256 bytes of overhead each, fewer than 40 reads fit into the limit of 10,000 bytes.
+    waiting = [bench.read() for _ in range(60)]
+    await run_pending_callbacks()
+    refused = [future for future in waiting if future.done()]
     assert len(refused) > 10
-    for one in refused:
+    for future in refused:
         with pytest.raises(BackPressure):
-            await one
-    desk.reader.stop(Unavailable("it stops"))
-    for one in (*waiting, desk.read()):
+            await future
+
+    # A stop ends the waiting reads, and later ones too.
+    bench.reader.stop(Unavailable("it stops"))
+    for future in (*waiting, bench.read()):
         with pytest.raises((BackPressure, Unavailable)):
-            await asyncio.wait_for(one, 1)
+            await asyncio.wait_for(future, 1)
 
 
 # --- real nodes ---------------------------------------------------------------------------------------
 
 
 def followers(running: list[Running]) -> list[Running]:
-    """The nodes that do not lead."""
-    return [one for one in running if not leads(one.node)]
+    """Return the nodes that do not lead."""
+    return [member for member in running if not leads(member.node)]
 
 
 @pytest.mark.integration
@@ -251,50 +278,63 @@ async def test_a_follower_serves_gets_scans_and_queries_itself(
 ) -> None:
     """Bug: a follower sent each get to the leader, which then had all the work. Now one question to the
     leader serves many reads."""
-    asked = Counter[str]()
-    ask = reader.request_read_index
+    calls = Counter[str]()
+    request_read_index = reader.request_read_index
 
     async def count(net: Any, *rest: Any) -> int:
-        asked["questions"] += 1
-        return await ask(net, *rest)
+        calls["questions"] += 1
+        return await request_read_index(net, *rest)
 
     monkeypatch.setattr(reader, "request_read_index", count)
     async with cluster(tmp_path) as running:
-        leader = next(one.node for one in running if leads(one.node))
+        leader = next(member.node for member in running if leads(member.node))
         follower = followers(running)[0].node
         await write_rows(leader, range(300))
-        asked.clear()
+
+        # 300 concurrent gets need only a few questions.
+        calls.clear()
         sinks = [FutureSink() for _ in range(300)]
         for number, sink in enumerate(sinks):
             follower.submit_gets(sink, (0,), (row_key("t", f"{number:05d}"),), stale=False)
         rows = await asyncio.gather(*(sink.future for sink in sinks))
         assert all(row is not None for row in rows)
-        assert asked["questions"] < 5
+        assert calls["questions"] < 5
+
+        # Each read at the follower sees the write that was acknowledged before it.
         for number in range(20):
             await leader.write(put("new", number))
-            assert (row := await follower.get("t", "new")) is not None
-            assert row[0] == bytes([number])
+            row = await follower.get("t", "new")
+            assert row is not None
+            packed_value = row[0]
+            assert packed_value == bytes([number])  # MessagePack encodes a small integer as that byte.
             page = await follower.scan("t", prefix="new")
-            assert [found[1] for found in page.rows] == [row[0]]
+            assert [value for _key, value, *_ in page.rows] == [packed_value]
+
         result = await follower.query("SELECT count(*) FROM t")
         assert list(result.rows[0]) == [301]
 
 
 async def test_reads_at_a_follower_wait_for_the_next_leader(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
-        leader = next(one for one in running if leads(one.node))
+        leader = next(member for member in running if leads(member.node))
         await leader.node.write(put("a"))
         reading = followers(running)
+
         await leader.stop()
-        found = await asyncio.gather(*(one.node.get("t", "a") for one in reading for _ in range(20)))
-        assert all(found)
-        scans = await asyncio.gather(*(one.node.scan("t") for one in reading))
+        rows = await asyncio.gather(*(member.node.get("t", "a") for member in reading for _ in range(20)))
+        assert all(rows)
+        scans = await asyncio.gather(*(member.node.scan("t") for member in reading))
         assert [len(page.rows) for page in scans] == [1, 1]
 
 
 @pytest.mark.parametrize(
     ("change", "error"),
-    [(lambda c, t: (bytes(16), t), WrongHistory), (lambda c, t: (c, "9-0000000000000000"), TimelineChanged)],
+    [
+        pytest.param(lambda _, timeline: (bytes(16), timeline), WrongHistory, id="another cluster"),
+        pytest.param(
+            lambda cluster_id, _: (cluster_id, "9-0000000000000000"), TimelineChanged, id="another timeline"
+        ),
+    ],
 )
 async def test_a_node_of_another_history_gets_no_index(
     tmp_path: Path, change: Callable[[bytes, str], tuple[bytes, str]], error: type[NeumannError]
@@ -302,8 +342,9 @@ async def test_a_node_of_another_history_gets_no_index(
     async with cluster(tmp_path, 1) as running:
         node = running[0].node
         assert node.replica is not None
-        own = node.replica.identity
-        asked = change(own.cluster_id, str(own.timeline))
-        assert await node.call(reader.READ_INDEX, (own.cluster_id, str(own.timeline))) > 0
+        identity = node.replica.identity
+        foreign_history = change(identity.cluster_id, str(identity.timeline))
+
+        assert await node.call(reader.READ_INDEX, (identity.cluster_id, str(identity.timeline))) > 0
         with pytest.raises(error):
-            await node.call(reader.READ_INDEX, asked)
+            await node.call(reader.READ_INDEX, foreign_history)

@@ -1,4 +1,11 @@
-"""Memtables stay bounded in bytes while a flush makes no progress, on a virtual clock."""
+"""Memtables stay bounded in bytes while a flush makes no progress.
+
+A memtable holds the rows that a flush has not yet written to a table file. At BYTES_HOLD_WRITES a leader
+holds back new writes, and APPLY_MARGIN_BYTES above that any node stops applying.
+
+`@simulated` runs a test in a simulated cluster of three, in virtual time. `write(world, tables)` fills one
+memtable of LIVE_BYTES for each letter of `tables`, by default three.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +39,7 @@ def world(request, monkeypatch):
 
 
 def stall_flushes(machine):
-    """Returns the event that lets them continue."""
+    """Block the machine's helper jobs, which include flushes. Returns the event that releases them."""
     jobs, released = machine.node.env.jobs, asyncio.Event()
     run = jobs.run
 
@@ -47,21 +54,30 @@ def stall_flushes(machine):
 @pytest.mark.integration
 @simulated
 async def test_a_leader_holds_writes_and_keeps_applying(world):
-    replica, released = world.replica(world.leading()), stall_flushes(world.leading())
+    replica = world.replica(world.leading())
+    released = stall_flushes(world.leading())
+
     writing = asyncio.create_task(write(world, SIX_MEMTABLES))
     await world.until(lambda: replica.store.memtable_bytes >= LIMIT_BYTES, SETTLE_S, "full memtables")
     await asyncio.sleep(0.5)
+
     assert replica.store.memtable_bytes < LIMIT_BYTES + FRAME_BYTES
     assert replica.state.applied.index == replica.raft.commit_index
+
     released.set()
     await writing
 
 
 @simulated
 async def test_a_follower_stops_applying_and_catches_up(world):
-    replica, released = world.replica(follower(world)), stall_flushes(follower(world))
+    replica = world.replica(follower(world))
+    released = stall_flushes(follower(world))
+
     await write(world, SIX_MEMTABLES)
-    assert 0 <= replica.store.memtable_bytes - (LIMIT_BYTES + LIVE_BYTES) < FRAME_BYTES
+
+    apply_limit_bytes = LIMIT_BYTES + LIVE_BYTES
+    assert apply_limit_bytes <= replica.store.memtable_bytes < apply_limit_bytes + FRAME_BYTES
+
     released.set()
     await world.until(world.is_converged, SETTLE_S, "all replicas equal")
 
@@ -70,9 +86,12 @@ async def test_a_follower_stops_applying_and_catches_up(world):
 async def test_a_memtable_above_the_limit_fills_and_its_flush_holds_no_writes(world, monkeypatch):
     """This is a store with a large `interval_bytes`."""
     monkeypatch.setattr(flush_limits, "BYTES_HOLD_WRITES", LIVE_BYTES // 4)
-    store, released = world.replica(world.leading()).store, stall_flushes(world.leading())
+    store = world.replica(world.leading()).store
+    released = stall_flushes(world.leading())
+
     writing = asyncio.create_task(write(world))
     await world.until(lambda: store.memtable_bytes > 1.5 * LIVE_BYTES, SETTLE_S, "writes during the flush")
+
     released.set()
     await writing
 
@@ -80,8 +99,11 @@ async def test_a_memtable_above_the_limit_fills_and_its_flush_holds_no_writes(wo
 @pytest.mark.integration
 @simulated
 async def test_a_leader_that_holds_writes_for_long_steps_down(world):
-    leader, released = world.leading(), stall_flushes(world.leading())
+    leader = world.leading()
+    released = stall_flushes(leader)
+
     writing = asyncio.create_task(write(world, SIX_MEMTABLES))
     await world.until(lambda: world.leading() not in (None, leader), SETTLE_S, "another leader")
+
     released.set()
     await asyncio.gather(writing, return_exceptions=True)  # The election may fail the held write.

@@ -1,4 +1,9 @@
-"""What stale reads return on a node that has restarted and has no leader."""
+"""What stale reads return on a node that has restarted and has no leader.
+
+Only a leader can tell a node how much of its log is committed. So at a clean stop the node saves its last
+committed entry in a *note*, the file raft/committed, and applies that far at its next start. The tests run in
+a simulated cluster, a `World`.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +23,13 @@ from tests.sim.machine import Machine
 from tests.sim.world import World
 
 ROWS = 10
-EVERYTHING, NOTHING = (True, ROWS, ["t"]), (False, 0, [])
+# Results of `read_stale`.
+EVERYTHING = (True, ROWS, ["t"])
+NOTHING = (False, 0, [])
 
 
 async def read_stale(node: Node) -> tuple[bool, int, list[str]]:
+    """Return whether a get finds the last row, how many rows a scan finds, and the list of tables."""
     last, (rows, _), tables = await asyncio.gather(
         node.get("t", f"{ROWS - 1:05d}", stale=True), node.scan("t", stale=True), node.tables(stale=True)
     )
@@ -29,20 +37,25 @@ async def read_stale(node: Node) -> tuple[bool, int, list[str]]:
 
 
 def read_after_restart(change: Callable[[Machine], None], node_count: int = 3) -> object:
-    """Stop all nodes, start one with a slow disk, and read immediately."""
+    """Write rows, stop all nodes, and `change` the leader's files. Then restart it alone, and read."""
     world = World("stale", node_count)
-    for one in world.machines:
-        one.config = replace(one.config, snapshot=replace(one.config.snapshot, interval_entries=1000))
+    # No snapshot is taken, so the rows are only in the log.
+    for machine in world.machines:
+        machine.config = replace(
+            machine.config, snapshot=replace(machine.config.snapshot, interval_entries=1000)
+        )
 
     async def script() -> object:
         leading = await form(world)
         await asyncio.sleep(1)
         await write(leading, range(ROWS))
         await asyncio.sleep(0.2)
+
         for machine in world.machines:
             await world.stop(machine)
         change(leading)
-        leading.pace.slowness = 50
+
+        leading.pace.slowness = 50  # With a slow disk, the reads arrive before the log is applied.
         await world.start(leading)
         process, node = leading.running
         return await process.call(read_stale(node))
@@ -69,6 +82,7 @@ def test_a_note_that_does_not_fit_the_log_commits_nothing(fault: str) -> None:
             "chain": encode_committed(timeline, point._replace(chain=point.chain ^ 1)),
             "index": encode_committed(timeline, point._replace(index=9999)),
         }
+
         disk.unlink(path)
         if fault != "missing":
             write_durable(disk, path, notes[fault])

@@ -1,6 +1,7 @@
-"""If a leader's disk, apply or flushes stand still, another node takes over, and writes go on.
+"""If a leader's syncs, applying or flushes stall, another node takes over, and writes continue.
 
-Three whole nodes run in this process on real disks. The test blocks one of the leader's ways to its disk.
+A stall is work that makes no progress for ten election timeouts, which is 1.5 seconds here. Three real nodes
+run in this process. Each has `Gates`, with which a test blocks one kind of the leader's I/O.
 """
 
 from __future__ import annotations
@@ -31,11 +32,20 @@ from tests.support.polling import until
 pytestmark = pytest.mark.integration
 
 
-class Held:
-    """The environment of one node, with gates that the test can shut."""
+class Gates:
+    """Controls the I/O of one node. Clearing an event blocks that kind of work, and setting it resumes it.
+
+    Attributes:
+        syncs: Syncs of the log.
+        flushes: Jobs of the helper process, which writes the table files.
+        reads: The I/O thread that reads rows.
+        full: Whether the disk reports that no space is free.
+    """
 
     def __init__(self) -> None:
-        self.syncs, self.flushes, self.reads = threading.Event(), asyncio.Event(), threading.Event()
+        self.syncs = threading.Event()
+        self.flushes = asyncio.Event()
+        self.reads = threading.Event()
         self.full = False
         self.open_all()
 
@@ -45,6 +55,7 @@ class Held:
             gate.set()
 
     def env(self) -> Env:
+        """Return real OS interfaces that obey these gates."""
         env = real_env()
         env.disk, env.jobs = _HeldDisk(self), _HeldJobs(self)
         env.io_thread = lambda name: _held_io_thread(name, self)
@@ -54,48 +65,48 @@ class Held:
 class _HeldFile(RealFile):
     """A file whose sync waits for the gate."""
 
-    __slots__ = ("_held",)
+    __slots__ = ("_gates",)
 
-    def __init__(self, file: File, held: Held) -> None:
+    def __init__(self, file: File, gates: Gates) -> None:
         assert isinstance(file, RealFile)
         super().__init__(file._fd, file._path)
-        self._held = held
+        self._gates = gates
 
     def sync(self) -> None:
-        self._held.syncs.wait(30)
+        self._gates.syncs.wait(30)
         super().sync()
 
 
 class _HeldDisk(RealDisk):
-    def __init__(self, held: Held) -> None:
-        self._held = held
+    def __init__(self, gates: Gates) -> None:
+        self._gates = gates
 
     def open(self, path: str, *, write: bool = False, create: bool = False) -> File:
         file = super().open(path, write=write, create=create)
-        return _HeldFile(file, self._held) if path.endswith(".wal") and write else file
+        return _HeldFile(file, self._gates) if path.endswith(".wal") and write else file
 
     def free_bytes(self, path: str) -> int:
-        return 0 if self._held.full else super().free_bytes(path)
+        return 0 if self._gates.full else super().free_bytes(path)
 
 
 class _HeldJobs(RealJobs):
-    def __init__(self, held: Held) -> None:
+    def __init__(self, gates: Gates) -> None:
         super().__init__()
-        self._held = held
+        self._gates = gates
 
     async def run(self, function: str, params: Mapping[str, object]) -> dict[str, Any]:
-        await self._held.flushes.wait()
+        await self._gates.flushes.wait()
         return await super().run(function, params)
 
 
-def _held_io_thread(name: str, held: Held) -> IoThread:
+def _held_io_thread(name: str, gates: Gates) -> IoThread:
     io_thread = RealIoThread(name)
     if name == "read":
         submit = io_thread.submit
 
         def submit_held(work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
             def wait_and_work() -> Any:
-                held.reads.wait(30)
+                gates.reads.wait(30)
                 return work()
 
             submit(wait_and_work, done)
@@ -105,32 +116,33 @@ def _held_io_thread(name: str, held: Held) -> IoThread:
 
 
 @asynccontextmanager
-async def three_nodes(root: Path) -> AsyncIterator[tuple[list[Running], dict[str, Held]]]:
-    """A formed cluster that makes a snapshot every twenty entries and caches nothing."""
-    doors: dict[str, Held] = {}
+async def three_nodes(root: Path) -> AsyncIterator[tuple[list[Running], dict[str, Gates]]]:
+    """Yield a cluster with a snapshot every 20 entries and no cache, and its gates by node id."""
+    gates_of: dict[str, Gates] = {}
     running = []
     for config in configs_of(root, 3):
-        held = doors[config.node.id] = Held()
+        gates = gates_of[config.node.id] = Gates()
         settings = replace(
             config,
             snapshot=replace(SnapshotConfig(publish_interval_s=0.0), interval_entries=20),
             store=replace(config.store, cache_bytes_max=0, disk_free_bytes_min=4096),
         )
-        running.append(await start(settings, held.env()))
+        running.append(await start(settings, gates.env()))
     try:
         await until(lambda: is_formed(running), "three voters")
-        yield running, doors
+        yield running, gates_of
     finally:
-        for held in doors.values():
-            held.open_all()
-        await asyncio.gather(*(one.stop() for one in running))
+        for gates in gates_of.values():
+            gates.open_all()
+        await asyncio.gather(*(member.stop() for member in running))
 
 
 def _leader(running: list[Running]) -> Node:
-    return next(one.node for one in running if leads(one.node))
+    return next(member.node for member in running if leads(member.node))
 
 
-async def _written(node: Node, command: bytes) -> bool:
+async def _try_write(node: Node, command: bytes) -> bool:
+    """Return whether the write succeeds within a second."""
     try:
         await node.write(command, timeout_s=1.0)
     except NeumannError:
@@ -138,73 +150,94 @@ async def _written(node: Node, command: bytes) -> bool:
     return True
 
 
-async def _another_leads(running: list[Running], stalled: Node, caplog: pytest.LogCaptureFixture) -> None:
-    """Wait until another node leads and takes writes, and check that the old leader gave up because of the
-    stall. It may have led again in between, because its log is as good as the others'."""
-    others = [one for one in running if one.node is not stalled]
-    await until(lambda: any(leads(one.node) for one in others), "another leads")
+async def _expect_handover(running: list[Running], stalled: Node, caplog: pytest.LogCaptureFixture) -> None:
+    """Wait until another node leads and takes writes, and check that the old one resigned for a stall.
+
+    The old leader may have led again in between, because its log is as good as the others'.
+    """
+    others = [member for member in running if member.node is not stalled]
+    await until(lambda: any(leads(member.node) for member in others), "another leads")
     assert "election timeouts: handing over leadership" in caplog.text
     async with asyncio.timeout(TIMEOUT_S):  # On a busy machine, one write can time out or lose its leader.
-        while not await _written(_leader(others), put("after")):
+        while not await _try_write(_leader(others), put("after")):
             await asyncio.sleep(0.01)
-            await until(lambda: any(leads(one.node) for one in others), "another leads again")
+            await until(lambda: any(leads(member.node) for member in others), "another leads again")
 
 
-async def test_a_disk_that_stands_still(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async with three_nodes(tmp_path) as (running, doors):
+async def test_a_leader_whose_syncs_stall_hands_over(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with three_nodes(tmp_path) as (running, gates_of):
         leader = _leader(running)
-        doors[leader.config.node.id].syncs.clear()
-        assert await _written(leader, put("during")), "the others are a majority"
-        await _another_leads(running, leader, caplog)
+        gates_of[leader.config.node.id].syncs.clear()
+
+        assert await _try_write(leader, put("during")), "the others are a majority"
+        await _expect_handover(running, leader, caplog)
 
 
-async def test_an_apply_that_stands_still(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Bug: the row of a condition was not in memory, and its read never ended. The leader went on leading."""
-    async with three_nodes(tmp_path) as (running, doors):
+async def test_a_leader_whose_applying_stalls_hands_over(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Bug: the row of a condition was not in memory, and its read never ended. The leader kept leading."""
+    async with three_nodes(tmp_path) as (running, gates_of):
+        # Write enough for a snapshot, which moves the row out of memory.
         for number in range(40):
-            while not await _written(running[0].node, put(f"{number}")):
+            while not await _try_write(running[0].node, put(f"{number}")):
                 await asyncio.sleep(0.01)
         row = row_key("t", "0")
-        await until(lambda: all(one.node.replica.store.peek(row) is COLD for one in running), "in a table")
-        await until(lambda: any(leads(one.node) for one in running), "a leader")
-        leader = _leader(running)  # only now: a busy machine may have changed it
-        doors[leader.config.node.id].reads.clear()
-        assert not await _written(leader, encode_put("t", "0", pack_value(1), (ABSENT,)))
-        await _another_leads(running, leader, caplog)
+        await until(
+            lambda: all(member.node.replica.store.peek(row) is COLD for member in running), "in a table"
+        )
+        await until(lambda: any(leads(member.node) for member in running), "a leader")
+        leader = _leader(running)  # On a busy machine, it may have changed until now.
+
+        # A conditional write needs that row from the disk.
+        gates_of[leader.config.node.id].reads.clear()
+        assert not await _try_write(leader, encode_put("t", "0", pack_value(1), (ABSENT,)))
+
+        await _expect_handover(running, leader, caplog)
 
 
-async def test_flushes_that_stand_still(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Bug: writes waited for flushes that never ended, and the leader went on leading."""
-    async with three_nodes(tmp_path) as (running, doors):
+async def test_a_leader_whose_flushes_stall_hands_over(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Bug: writes waited for flushes that never ended, and the leader kept leading."""
+    async with three_nodes(tmp_path) as (running, gates_of):
         leader = _leader(running)
-        doors[leader.config.node.id].flushes.clear()
+        gates_of[leader.config.node.id].flushes.clear()
+
+        # Write until the backlog of flushes holds a write back.
         for number in range(1000):
-            if not await _written(leader, put(f"{number}")):
+            if not await _try_write(leader, put(f"{number}")):
                 break
-        await _another_leads(running, leader, caplog)
+
+        await _expect_handover(running, leader, caplog)
 
 
 async def test_a_full_disk_of_the_leader_alone(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    """Bug: the leader refused every write, although the others had room."""
-    async with three_nodes(tmp_path) as (running, doors):
+    """Bug: the leader refused every write, although the others had space."""
+    async with three_nodes(tmp_path) as (running, gates_of):
         leader = _leader(running)
-        doors[leader.config.node.id].full = True
+        gates_of[leader.config.node.id].full = True
         replica = leader.replica
         assert replica is not None
         await until(lambda: replica.space.refusal is not None, "it is full")
-        await _another_leads(running, leader, caplog)
+
+        await _expect_handover(running, leader, caplog)
 
 
 async def test_a_slow_leader_continues_leading(tmp_path: Path) -> None:
-    """Each write waits for the disk, but none of them as long as the limit."""
-    async with three_nodes(tmp_path) as (running, doors):
+    """Each sync waits 0.4 seconds, which is slow, but less than a stall."""
+    async with three_nodes(tmp_path) as (running, gates_of):
         leader = _leader(running)
-        held = doors[leader.config.node.id]
-        held.syncs.clear()
+        gates = gates_of[leader.config.node.id]
+        gates.syncs.clear()
+
         for number in range(8):
-            await _written(leader, put(f"{number}"))
+            await _try_write(leader, put(f"{number}"))
             await asyncio.sleep(0.4)
-            held.syncs.set()
+            gates.syncs.set()
             await asyncio.sleep(0.05)
-            held.syncs.clear()
+            gates.syncs.clear()
+
         assert leads(leader)

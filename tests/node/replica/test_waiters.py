@@ -1,4 +1,4 @@
-"""Tasks that wait for a state of the replica."""
+"""`Waiters` lets tasks wait until a condition on the replica holds. `notify` checks the conditions."""
 
 import asyncio
 
@@ -16,14 +16,19 @@ async def test_a_notification_wakes_only_the_tasks_whose_condition_holds():
     state = {"a": False, "b": False, "c": False}
     tasks = {key: asyncio.create_task(waiters.until(lambda key=key: state[key])) for key in state}
     await asyncio.sleep(0)
+
+    # The condition of "a" becomes true, that of "b" raises an error, and that of "c" stays false.
     state["a"] = True
     del state["b"]
     waiters.notify()
+
     assert await tasks["a"]
     with pytest.raises(KeyError):
         await tasks["b"]
     assert tasks["c"].cancel()
     await asyncio.wait([tasks["c"]])
+
+    # A wait that times out returns False. Neither it nor the cancelled one stays registered.
     assert not await waiters.until(lambda: False, 0)
     assert not waiters.is_armed
 
@@ -31,11 +36,13 @@ async def test_a_notification_wakes_only_the_tasks_whose_condition_holds():
 async def test_a_write_and_a_failure_end_a_wait_without_a_tick(tmp_path):
     async with one_node(config_of(tmp_path)) as node:
         replica = node.replica
-        replica._timer.cancel()
+        replica._timer.cancel()  # Stop the ticks, so that none can end a wait.
         index = replica.raft.last.index
         applied = asyncio.create_task(replica.wait_until(lambda: node.applied_index > index))
-        in_vain = asyncio.create_task(replica.wait_until(lambda: False))
+        never_true = asyncio.create_task(replica.wait_until(lambda: False))
+
         await node.write(put("a"))
         assert await applied
+
         replica.fail(StorageFailed("the disk is gone"))
-        assert not await in_vain
+        assert not await never_true

@@ -1,4 +1,10 @@
-"""Archiving is state of the cluster (R7): checks, stops, an empty archive_command, and reported trouble."""
+"""Archiving with `archive_command`: checks, stops, an empty command, and how trouble is reported.
+
+Whether archiving is on, and through which index, is replicated state, so no node drops log that the archive
+lacks (R7 in docs/internals/architecture.md). In a command, %p is the path of the file to archive and %f its
+name. `settings` archives with cp unless it gets another command, and `archiving(node)` returns (is on,
+archived through).
+"""
 
 from __future__ import annotations
 
@@ -37,34 +43,58 @@ pytestmark = pytest.mark.integration
 REASON = "the backup host is gone"
 
 
+def _is_on(node: Node) -> bool:
+    is_on, _ = archiving(node)
+    return is_on
+
+
+def _archived_through(node: Node) -> int:
+    _, index = archiving(node)
+    return index
+
+
+def _problems_in_archive(root: Path) -> list[Any]:
+    """Read the whole archive, and return its gaps and corruption."""
+    return check_log(Catalog(RealDisk(), str(archive_in(root))), bodies=True).problems
+
+
 async def test_archive_check_ends_with_a_file_that_can_be_read_back(tmp_path: Path) -> None:
     async with one_node(config_of(tmp_path, **settings(tmp_path))) as node:
         await write_rows(node, range(20))
-        await until(lambda: archiving(node)[0], "archiving is on")
-        done = await node.archive_check(10.0)
-        again = await node.archive_check(10.0)
-    assert done["archived_through"] >= done["index"]
-    assert again["name"] != done["name"]
-    directory, cluster_id = str(archive_in(tmp_path)), bytes.fromhex(done["cluster_id"])
-    found = read_back(partial(read_file, RealDisk()), directory, done["file"], done["name"], cluster_id)
-    path = Path(found.path)
-    assert found.bytes == path.stat().st_size
+        await until(lambda: _is_on(node), "archiving is on")
+        first_check = await node.archive_check(10.0)
+        second_check = await node.archive_check(10.0)
+    assert first_check["archived_through"] >= first_check["index"]
+    assert second_check["name"] != first_check["name"]
+
+    # The file that the first check names can be read back.
+    read_from_archive = partial(
+        read_back, partial(read_file, RealDisk()), str(archive_in(tmp_path)), first_check["file"]
+    )
+    cluster_id = bytes.fromhex(first_check["cluster_id"])
+    archived = read_from_archive(first_check["name"], cluster_id)
+    path = Path(archived.path)
+    assert archived.bytes == path.stat().st_size
+
+    # It does not pass for another check, or for another cluster.
     with pytest.raises(WrongHistory, match="does not hold"):
-        read_back(partial(read_file, RealDisk()), directory, done["file"], again["name"], cluster_id)
+        read_from_archive(second_check["name"], cluster_id)
     with pytest.raises(WrongHistory, match="is of cluster"):
-        read_back(partial(read_file, RealDisk()), directory, done["file"], done["name"], b"x" * 16)
+        read_from_archive(first_check["name"], b"x" * 16)
+
+    # A truncated or missing file is noticed.
     path.write_bytes(path.read_bytes()[:-1])
     with pytest.raises(Corrupt, match="exited with 0"):
-        read_back(partial(read_file, RealDisk()), directory, done["file"], done["name"], cluster_id)
+        read_from_archive(first_check["name"], cluster_id)
     path.unlink()
     with pytest.raises(ArchiveGap):
-        read_back(partial(read_file, RealDisk()), directory, done["file"], done["name"], cluster_id)
+        read_from_archive(first_check["name"], cluster_id)
 
 
 async def test_archive_check_of_a_failing_archive_reports_why(tmp_path: Path) -> None:
     command = "echo no room in the vault >&2; exit 3; : %p"
     async with one_node(config_of(tmp_path, **settings(tmp_path, command))) as node:
-        await until(lambda: archiving(node)[0], "archiving is on")
+        await until(lambda: _is_on(node), "archiving is on")
         with pytest.raises(OutcomeUnknown, match="exit status 3"):
             await node.archive_check(0.5)
 
@@ -78,27 +108,34 @@ async def test_a_check_tries_a_repaired_archive_at_once(
     vault = tmp_path / "vault"
     async with one_node(config_of(tmp_path, **settings(tmp_path, f"cp %p {vault}/%f"))) as node:
         assert node.replica is not None
-        leading = node.replica.archiving
-        await until(lambda: bool(leading.archiver.status.failures), "it failed")
+        leader_archiving = node.replica.archiving
+        await until(lambda: bool(leader_archiving.archiver.status.failures), "it failed")
+
         vault.mkdir()
-        done = await node.archive_check(10.0)
-    assert (vault / done["file"]).exists()
+        check = await node.archive_check(10.0)
+
+    assert (vault / check["file"]).exists()
 
 
 async def test_an_empty_command_pauses_keeps_the_log_and_degrades(tmp_path: Path) -> None:
-    """R7, cockroachdb#173234: the state in the log keeps the segments, so no edit of a configuration file
-    drops them."""
+    """The replicated state keeps the segments, so no edit of a configuration file drops them.
+
+    See R7, and cockroachdb#173234.
+    """
     config = config_of(tmp_path, **settings(tmp_path))
     async with one_node(config) as node:
         await write_rows(node, range(10))
-        await until(lambda: archiving(node)[0], "archiving is on")
+        await until(lambda: _is_on(node), "archiving is on")
         await node.archive_flush(10.0)
-        through = archiving(node)[1]
+        through = _archived_through(node)
         assert (await node.status())["archive"]["state"] == "archiving"
+
+    # With an empty command, the log stays despite three snapshots.
     async with one_node(config_of(tmp_path, **settings(tmp_path, ""))) as node:
         for round_number in range(3):
             await write_rows(node, range(10), round_number)
             await node.snapshot(120.0)  # On a busy machine, the low-priority helper is slow to start.
+
         status = await node.status()
         assert status["verdict"] == "DEGRADED"
         assert "no archive_command" in status["reason"]
@@ -106,27 +143,33 @@ async def test_an_empty_command_pauses_keeps_the_log_and_degrades(tmp_path: Path
         assert archiving(node) == (True, through)
         assert node.replica is not None
         assert node.replica.wal.base.index <= through
-        for asked in (node.archive_check(5.0), node.archive_flush(5.0)):
+        for request in (node.archive_check(5.0), node.archive_flush(5.0)):
             with pytest.raises(RefusedByState, match="archiving is paused"):
-                await asked
+                await request
+
+    # With the command back, the archive continues without a gap.
     async with one_node(config_of(tmp_path, **settings(tmp_path))) as node:
-        await until(lambda: archiving(node)[0], "archiving is on")
+        await until(lambda: _is_on(node), "archiving is on")
         await node.archive_flush(10.0)
-    assert check_log(Catalog(RealDisk(), str(archive_in(tmp_path))), bodies=True).problems == []
+    assert _problems_in_archive(tmp_path) == []
 
 
 async def test_archiving_after_a_stop_declares_the_gap(tmp_path: Path) -> None:
+    # A stop is refused while a command is configured, and without a reason.
     async with one_node(config_of(tmp_path, **settings(tmp_path))) as node:
-        await until(lambda: archiving(node)[0], "archiving is on")
+        await until(lambda: _is_on(node), "archiving is on")
         await node.archive_flush(10.0)
         with pytest.raises(RefusedByState, match="would restart"):
             await node.archive_stop(REASON)
         with pytest.raises(BadInput):
             await node.archive_stop("")
+
+    # Without a command it is accepted, once. The node then drops log that is not archived.
     async with one_node(config_of(tmp_path, **settings(tmp_path, ""))) as node:
-        assert archiving(node)[0]
+        assert _is_on(node)
         stopped = await node.archive_stop(REASON)
-        assert (stopped["reason"], archiving(node)[0]) == (REASON, False)
+        assert stopped["reason"] == REASON
+        assert not _is_on(node)
         with pytest.raises(RefusedByState, match="not on"):
             await node.archive_stop(REASON)
         assert (await node.status())["verdict"] == "SAFE"
@@ -135,58 +178,66 @@ async def test_archiving_after_a_stop_declares_the_gap(tmp_path: Path) -> None:
             await node.snapshot(10.0)
         assert node.replica is not None
         await until(lambda: node.replica.wal.base.index > stopped["archived_through"], "the log goes")  # type: ignore[union-attr]
+
+    # Archiving starts again, and leaves one gap.
     async with one_node(config_of(tmp_path, **settings(tmp_path))) as node:
-        await until(lambda: archiving(node)[0], "archiving is on again")
+        await until(lambda: _is_on(node), "archiving is on again")
         await write_rows(node, range(5))
         await node.archive_flush(10.0)
-    (gap,) = check_log(Catalog(RealDisk(), str(archive_in(tmp_path))), bodies=True).problems
+    (gap,) = _problems_in_archive(tmp_path)
     assert isinstance(gap, ArchiveGap)
 
 
 async def test_a_slow_archive_gets_larger_segments_and_its_lag_is_bounded(tmp_path: Path) -> None:
     """Bug: a segment was sealed at each archive_timeout, even if others were still waiting. If one run of the
     command took longer than that, the archive fell behind without end."""
-    own = settings(tmp_path, f"sleep 0.4; cp %p {archive_in(tmp_path)}/%f") | {"archive_timeout": 0.05}
-    lags = []
-    async with one_node(config_of(tmp_path, **own)) as node:
+    wal_settings = settings(tmp_path, f"sleep 0.4; cp %p {archive_in(tmp_path)}/%f") | {
+        "archive_timeout": 0.05
+    }
+    backlogs = []
+    async with one_node(config_of(tmp_path, **wal_settings)) as node:
         await write_rows(node, range(1))
         await node.archive_flush(20.0)
         before = len(list(archive_in(tmp_path).iterdir()))
+
+        # Write for at least three seconds. That is 60 timeouts, but only about 8 runs of the command.
         for number in range(60):
             await write_rows(node, [number])
             await asyncio.sleep(0.05)
-            lags.append((await node.status())["archive"]["backlog_segments"])
+            backlogs.append((await node.status())["archive"]["backlog_segments"])
         await node.archive_flush(20.0)
         files = len(list(archive_in(tmp_path).iterdir())) - before
-    assert max(lags) <= 2
+
+    assert max(backlogs) <= 2
     assert 2 <= files <= 12
-    assert check_log(Catalog(RealDisk(), str(archive_in(tmp_path))), bodies=True).problems == []
+    assert _problems_in_archive(tmp_path) == []
 
 
 async def test_segments_are_sealed_while_a_limit_in_bytes_holds(tmp_path: Path) -> None:
-    """R1: only sealed segments count against the limit, so the open one must not grow beside it."""
-    switch = tmp_path / "fail"
-    own = settings(tmp_path, f"test ! -e {switch} && cp %p {archive_in(tmp_path)}/%f") | {
-        "archive_timeout": 0.05
-    }
-    async with one_node(config_of(tmp_path, **own, archive_backlog_bytes_max=30_000)) as node:
+    """Only sealed segments count against the limit, so the open one must not grow beside it (R1)."""
+    fail_flag = tmp_path / "fail"
+    command = f"test ! -e {fail_flag} && cp %p {archive_in(tmp_path)}/%f"
+    wal_settings = settings(tmp_path, command) | {"archive_timeout": 0.05}
+    async with one_node(config_of(tmp_path, **wal_settings, archive_backlog_bytes_max=30_000)) as node:
         await write_rows(node, range(1))
         await node.archive_flush(20.0)
-        switch.touch()
+
+        fail_flag.touch()
         with pytest.raises(BackPressure, match="archive_backlog_bytes_max"):
             async with asyncio.timeout(20):
                 while True:
                     await node.write(put("k", "x" * 2_000))
                     await asyncio.sleep(0.01)
         backlog = (await node.status())["archive"]["backlog_bytes"]
+
     assert 30_000 < backlog < 150_000
 
 
 async def test_archive_trouble_is_judged_by_what_the_archive_lacks(tmp_path: Path) -> None:
     """tidb#53047: the status said NORMAL although nothing had been archived for hours."""
-    switch = tmp_path / "fail"
-    switch.touch()
-    command = f"test ! -e {switch} && cp %p {archive_in(tmp_path)}/%f"
+    fail_flag = tmp_path / "fail"
+    fail_flag.touch()
+    command = f"test ! -e {fail_flag} && cp %p {archive_in(tmp_path)}/%f"
     config = config_of(tmp_path, **settings(tmp_path, command))
     async with one_node(config) as node:
         await write_rows(node, range(10))
@@ -195,56 +246,66 @@ async def test_archive_trouble_is_judged_by_what_the_archive_lacks(tmp_path: Pat
             while status.get("verdict") != "DEGRADED":
                 status = await node.status()
                 await asyncio.sleep(0.05)
+
         assert "times in a row" in status["reason"]
         assert ".history: exit" in status["reason"]
         archive = status["archive"]
         assert archive["failures_in_a_row"] >= 3
         assert archive["failures"]["exit"] >= 3
         assert archive["lag_seconds"] > 0
-        switch.unlink()
-        await until(lambda: archiving(node)[1] >= 0 and not _trouble(node), "it goes on by itself")
+
+        fail_flag.unlink()
+        await until(
+            lambda: _archived_through(node) >= 0 and not _failures_in_a_row(node),
+            "archiving resumes automatically",
+        )
 
 
-def _trouble(node: Node) -> int:
+def _failures_in_a_row(node: Node) -> int:
     assert node.replica is not None
     return node.replica.archiving.archiver.status.failures_in_a_row
 
 
 async def test_a_corrupt_segment_is_repaired_before_it_is_archived(tmp_path: Path) -> None:
-    """Bug: `cp` copied a damaged segment and exited with 0, and the log recorded it as archived. An intact
+    """Bug: `cp` copied a corrupt segment and exited with 0, and the log recorded it as archived. An intact
     segment of another log was archived too."""
-    held, archive = tmp_path / "held", archive_in(tmp_path)
-    command = f"while test -e {held}; do sleep 0.02; done; cp %p {archive}/%f"
+    hold_flag, archive = tmp_path / "held", archive_in(tmp_path)
+    command = f"while test -e {hold_flag}; do sleep 0.02; done; cp %p {archive}/%f"
     configs = [replace(c, wal=replace(c.wal, archive_command=command)) for c in configs_of(tmp_path, 3)]
     running = [await start(config) for config in configs]
     try:
         await until(lambda: is_formed(running), "three voters")
-        leading = next(one.node for one in running if leads(one.node))
-        await until(lambda: archiving(leading)[0], "archiving is on")
-        held.touch()
+        leading = next(member.node for member in running if leads(member.node))
+        await until(lambda: _is_on(leading), "archiving is on")
+
+        # While the command is held, two segments are sealed. One gets a flipped bit, the other a stale seal.
+        hold_flag.touch()
         await write_rows(leading, range(50))
-        made = await leading.snapshot()
+        snapshot = await leading.snapshot()
         await write_rows(leading, range(50, 100))
         await leading.snapshot()
-        rotten = sorted(Path(leading.paths.wal).iterdir())[:2]
-        good = [path.read_bytes() for path in rotten]
-        flip(rotten[0], 100)
-        write_stale(rotten[1])
-        held.unlink()
-        await until(lambda: archiving(leading)[1] > made["index"], "both are archived")
-        assert [(archive / path.name).read_bytes() for path in rotten] == good
-        assert [path.read_bytes() for path in rotten] == good
+        corrupt = sorted(Path(leading.paths.wal).iterdir())[:2]
+        good = [path.read_bytes() for path in corrupt]
+        flip(corrupt[0], 100)
+        write_stale(corrupt[1])
+
+        # Both are repaired from a peer before the command copies them.
+        hold_flag.unlink()
+        await until(lambda: _archived_through(leading) > snapshot["index"], "both are archived")
+        assert [(archive / path.name).read_bytes() for path in corrupt] == good
+        assert [path.read_bytes() for path in corrupt] == good
         assert leading.gauges()["corruption_total"]["segment", "repaired"] == 2
     finally:
-        held.unlink(missing_ok=True)
-        await asyncio.gather(*(one.stop() for one in running))
+        hold_flag.unlink(missing_ok=True)
+        await asyncio.gather(*(member.stop() for member in running))
 
 
 async def test_a_closed_archiver_stays_closed(tmp_path):
-    """Bug: a change while the node stopped began it again, and its command outlived the node."""
+    """Bug: an update while the node stopped started the archiver again, and its command outlived the node."""
     async with one_node(config_of(tmp_path, **settings(tmp_path))) as node:
         await write_rows(node, range(3))
         await node.replica.archiving.close()
+
         before = asyncio.all_tasks()
         node.replica.archiving.update()
         assert asyncio.all_tasks() == before

@@ -1,4 +1,13 @@
-"""raft/snapshots/ catches up after a burst, and is stable after a request."""
+"""The directory raft/snapshots/ catches up after a burst of writes, and is stable after a request.
+
+A node publishes an automatic snapshot there at most once in `publish_interval_s`. If a burst ends with
+unpublished snapshots, the leader later orders one more: the *catch-up*. A requested snapshot is always
+published.
+
+`@simulated` runs a test in a simulated cluster of three, in virtual time. `write(world, tables)` writes ROWS
+rows to the table that each letter names, which causes one automatic snapshot for each. `ask` calls the
+leader's node, and `leave_free` sets the free space of a disk.
+"""
 
 from __future__ import annotations
 
@@ -34,19 +43,22 @@ def world(request, integration):
 
 
 def published(machine):
+    """Return the machine's published snapshots, newest first."""
     return list_published(machine.disk, machine.paths.snapshots)
 
 
-def ids(machine):
+def published_ids(machine):
     return {snapshot.id for snapshot in published(machine)}
 
 
 def published_rows(world):
-    return {sum(ref.rows for ref in published(one)[0].manifest.tables) for one in world.machines}
+    """Return the set of the row counts of each machine's newest published snapshot."""
+    newest = [published(machine)[0] for machine in world.machines]
+    return {sum(table.rows for table in snapshot.manifest.tables) for snapshot in newest}
 
 
 async def burst(world, tables="ab"):
-    """Cause snapshots that come too soon to be published."""
+    """Request an empty snapshot, and then cause automatic ones that come too soon to be published."""
     await ask(world, lambda node: node.snapshot())
     await write(world, tables)
     await asyncio.sleep(1)
@@ -62,7 +74,10 @@ async def test_the_directory_catches_up_once_after_a_burst(world, restarts):
             world.crash(machine)
         for machine in world.machines:
             await world.start(machine)
+
     await world.until(lambda: published_rows(world) == {2 * ROWS}, 3 * INTERVAL_S, "all rows are published")
+
+    # After that, the log stays idle.
     last = world.leader().raft.last
     await asyncio.sleep(2 * INTERVAL_S)
     assert world.leader().raft.last == last
@@ -71,9 +86,11 @@ async def test_the_directory_catches_up_once_after_a_burst(world, restarts):
 @simulated
 async def test_it_waits_for_the_end_of_a_pause(world):
     await burst(world)
+
     await ask(world, lambda node: node.pause_writes(3 * INTERVAL_S))
     await asyncio.sleep(2 * INTERVAL_S)
     assert published_rows(world) == {0}
+
     await world.until(lambda: published_rows(world) == {2 * ROWS}, LIMIT_S, "all rows are published")
 
 
@@ -82,6 +99,7 @@ async def test_a_leader_without_space_for_a_marker_proposes_none(world):
     await burst(world)
     await asyncio.gather(*(leave_free(machine, 0) for machine in world.machines))
     await asyncio.sleep(2 * INTERVAL_S)
+
     assert published_rows(world) == {0}
 
 
@@ -89,9 +107,11 @@ async def test_a_leader_without_space_for_a_marker_proposes_none(world):
 @simulated
 async def test_steady_writes_cause_no_extra_snapshot(world, period_s):
     await ask(world, lambda node: node.snapshot())
+
     for key in range(4 * ROWS):
         await write_keys(world.leading(), range(key, key + 1))
         await asyncio.sleep(period_s / ROWS)
+        # Only every ROWS-th write causes a snapshot.
         assert world.leader().applier.rows_since_snapshot == (key + 1) % ROWS
 
 
@@ -99,11 +119,13 @@ async def test_steady_writes_cause_no_extra_snapshot(world, period_s):
 async def test_one_catch_up_does_not_cause_another_for_each_periodic_batch(world):
     """Bug: each batch came too soon after a catch-up to be published, and so needed its own."""
     await burst(world, "a")
+
     for batches, table in enumerate("bcd", 2):
         await asyncio.sleep(1.3 * INTERVAL_S - 1)
         await write(world, table)
         await asyncio.sleep(1)
         assert published_rows(world) == {batches * ROWS}
+
     await write(world, "e")
     await asyncio.sleep(1)
     assert published_rows(world) == {4 * ROWS}, "the interval applies again"
@@ -113,7 +135,7 @@ async def test_one_catch_up_does_not_cause_another_for_each_periodic_batch(world
 @simulated
 async def test_a_slow_full_merge_publishes_only_its_output(world, monkeypatch, is_requested):
     await burst(world, "tt")
-    leading, seen = world.leading(), set()
+    leading = world.leading()
     run_merge = Checkpointer._run_merge
 
     async def slowly(*arguments):
@@ -125,41 +147,55 @@ async def test_a_slow_full_merge_publishes_only_its_output(world, monkeypatch, i
     async def merge(node):
         return await node.admin.run("compact") if is_requested else node.replica.full_merges.order()
 
+    seen = set()
+    # Watch the directory during the merge, and collect (id, number of table files) of each snapshot.
     merging = asyncio.ensure_future(ask(world, merge))
     for _ in range(int(6 * INTERVAL_S)):
         await asyncio.sleep(1)
-        seen |= {(one.id, len(one.manifest.tables)) for one in published(leading) if one.manifest.tables}
+        seen |= {
+            (snapshot.id, len(snapshot.manifest.tables))
+            for snapshot in published(leading)
+            if snapshot.manifest.tables
+        }
     await merging
+
     assert [table_count for _, table_count in seen] == [1]
 
 
 async def publish_more(world, tables):
+    """Cause one automatic snapshot for each letter, far enough apart that each is published."""
     for table in tables:
         await asyncio.sleep(INTERVAL_S)
         await write(world, table)
         await asyncio.sleep(1)
 
 
-@pytest.mark.parametrize("end", ["request", "hour", "shortage"])
+@pytest.mark.parametrize("ended_by", ["request", "hour", "shortage"])
 @simulated
-async def test_what_a_request_leaves_stays_for_its_copy(world, monkeypatch, end):
+async def test_what_a_request_leaves_stays_for_its_copy(world, monkeypatch, ended_by):
+    """The snapshots that exist after a request stay, because a user may be copying the directory.
+
+    That ends with the next request, after an hour (COPY_NS_MAX), or when disk space is short.
+    """
     await publish_more(world, "t")
     machine = small_store.follower(world)
     await ask(world, lambda node: node.snapshot())
     await asyncio.sleep(1)
-    older = published(machine)[1].id
-    left = ids(machine)
+    older_id = published(machine)[1].id
+    ids_after_request = published_ids(machine)
+
+    # They all stay through a restart and two more publications.
     world.crash(machine)
     await world.start(machine)
     await publish_more(world, "tt")
-    assert left < ids(machine)
+    assert ids_after_request < published_ids(machine)
 
-    if end == "request":
+    if ended_by == "request":
         await ask(world, lambda node: node.snapshot())
-    elif end == "hour":
+    elif ended_by == "hour":
         monkeypatch.setattr(prune, "COPY_NS_MAX", int(INTERVAL_S * 1e9))
         await publish_more(world, "t")
     else:
         await ask(world, lambda node: node.admin.run("compact"))
         await leave_free(machine, RESERVE)
-    await world.until(lambda: older not in ids(machine), LIMIT_S, "the older snapshot is pruned")
+    await world.until(lambda: older_id not in published_ids(machine), LIMIT_S, "the older snapshot is pruned")

@@ -1,4 +1,8 @@
-"""The log is kept until it is archived (R7)."""
+"""A node keeps its log until that is archived (R7 in docs/internals/architecture.md).
+
+An `archived` entry in the log records how far the archive reaches, as `state.archiving.through`. `wal.base`
+is the point after which the node's log begins.
+"""
 
 from __future__ import annotations
 
@@ -24,27 +28,30 @@ async def test_nothing_is_dropped_while_archiving_is_being_switched_on(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bug: the first `archived` entry names the index at which the leader's log begins. Log that was dropped
-    before this entry was applied was then missing in the archive, and archiving never went on (as in
+    before this entry was applied was then missing in the archive, and archiving never continued (as in
     litestream#1084)."""
-    is_open = asyncio.Event()
+    may_propose = asyncio.Event()
     propose = archived_log.ReplicaLog.propose
 
-    async def late(self: archived_log.ReplicaLog, special: object) -> int:
-        await is_open.wait()
+    async def propose_late(self: archived_log.ReplicaLog, special: object) -> int:
+        await may_propose.wait()
         return await propose(self, special)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(archived_log.ReplicaLog, "propose", late)
+    monkeypatch.setattr(archived_log.ReplicaLog, "propose", propose_late)
     (tmp_path / "archive").mkdir()
     command = f"cp %p {tmp_path}/archive/%f"
     async with one_node(config_of(tmp_path, retain_entries=0, archive_command=command)) as node:
         replica = node.replica
         assert replica is not None
+
+        # Take three snapshots, after which the log could be dropped, while that entry is held back.
         for key in range(3):
             await node.write(put(f"{key}"))
             await node.snapshot()
-        is_open.set()
-        reached = replica.applier.applied_index
-        await until(lambda: replica.state.archiving.through >= reached - 1, "all of it is archived")
+
+        may_propose.set()
+        applied_index = replica.applier.applied_index
+        await until(lambda: replica.state.archiving.through >= applied_index - 1, "all of it is archived")
         assert len(list((tmp_path / "archive").glob("*.wal"))) == 3
 
 
@@ -63,6 +70,7 @@ async def test_the_byte_limit_caps_the_log_unless_the_archive_needs_it(tmp_path,
     snapshots = SnapshotConfig(interval_bytes=2 * MIB, publish_interval_s=3600.0)
     async with one_node(replace(config, snapshot=snapshots)) as node:
         replica = node.replica
+        # Write 60 MB, three times the limit.
         for _ in range(60):
             await node.write(put("one", b"v" * 1_000_000))
             await until(lambda: not replica.snapshots.in_progress, "the snapshot is taken")
@@ -70,6 +78,7 @@ async def test_the_byte_limit_caps_the_log_unless_the_archive_needs_it(tmp_path,
                 await until(
                     lambda: replica.state.archiving.through >= replica.snapshots.published_index, "archived"
                 )
+
         log_bytes = sum(segment.bytes for segment in replica.wal.segments())
         assert replica.wal.base.index <= replica.snapshots.published_index
         if archive_works:
@@ -92,7 +101,7 @@ class _NoHistory(RealDisk):
 
 
 async def test_the_archiver_reports_an_error_and_continues(tmp_path: Path) -> None:
-    """Bug: the archiver's task ended without a word, and only the lag showed it."""
+    """Bug: the archiver's task ended silently, and only the lag showed it."""
     (tmp_path / "archive").mkdir()
     env = real_env()
     env.disk = disk = _NoHistory()
@@ -101,8 +110,9 @@ async def test_the_archiver_reports_an_error_and_continues(tmp_path: Path) -> No
         async with one_node(config, env) as node:
             assert node.replica is not None
             status = node.replica.archiving.archiver.status
-            await until(lambda: "No space left" in status.last_error, "the error is told")
+            await until(lambda: "No space left" in status.last_error, "the error is reported")
             assert status.failures
+
             disk.is_full = False
-            await until(lambda: list((tmp_path / "archive").glob("*.history")) != [], "it goes on")
+            await until(lambda: list((tmp_path / "archive").glob("*.history")) != [], "it continues")
     assert not errors

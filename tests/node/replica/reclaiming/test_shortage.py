@@ -1,4 +1,9 @@
-"""What a node gives up when its disk space is short, and in which order."""
+"""What a node gives up when its disk space is short, and in which order.
+
+`give_up` plans which snapshots to remove, and through which index to drop the log. It gives up hourly
+snapshots if less than the reserve plus twice the size of the table files is free, here 1200 bytes. It gives
+up more only if a merge would not fit, here below 1100 bytes.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,9 @@ import pytest
 from neumann.node.replica.reclaiming.shortage import Space, SpareSegment, give_up
 from neumann.storage.snapshot.prune import SpareSnapshot
 
-RESERVE, TABLES = 1000, 100
+RESERVE = 1000
+TABLE_BYTES = 100
+# Four segments of one entry each. Some member still lacks the last two.
 SEGMENTS = [SpareSegment(index, frees_bytes=10, is_replicated=index <= 2) for index in (1, 2, 3, 4)]
 
 
@@ -35,9 +42,12 @@ SEGMENTS = [SpareSegment(index, frees_bytes=10, is_replicated=index <= 2) for in
     ],
 )
 def test_the_order(free_bytes: int, frees_bytes: tuple[int, ...], removed: str, log_through: int) -> None:
-    """The snapshots a and b are hourly, and C and D are recent."""
+    """The snapshots a and b are hourly, and C and D are recent. `frees_bytes` is what removing each frees."""
     snapshots = [
         SpareSnapshot(name, size, name.isupper()) for name, size in zip("abCD", frees_bytes, strict=True)
     ]
-    plan = give_up(Space(free_bytes, RESERVE, TABLES), snapshots, SEGMENTS)
-    assert ("".join(snapshot.id for snapshot in plan.snapshots), plan.log_through) == (removed, log_through)
+
+    plan = give_up(Space(free_bytes, RESERVE, TABLE_BYTES), snapshots, SEGMENTS)
+
+    assert "".join(snapshot.id for snapshot in plan.snapshots) == removed
+    assert plan.log_through == log_through

@@ -1,4 +1,9 @@
-"""Which reported members a node admits, depending on what its own log has committed."""
+"""Which reported members a node admits, depending on what its own log has committed.
+
+A node that missed the addition of a member would refuse that member's connections. So it also admits the
+members that other nodes report. A report has the index of its configuration, `members_index`. Each letter
+here is a node.
+"""
 
 from __future__ import annotations
 
@@ -10,9 +15,12 @@ from tests.raft.disk import members
 
 
 def admitted(reported: str, members_index: int, commit_index: int) -> str:
-    """The log of node a removes d at index 2, and c at index 4."""
+    """Return the reported members that node a admits.
+
+    Its log begins with the members abcd, removes d at index 2, and removes c at index 4.
+    """
     raft = core_with(
-        frames(*[(1, 1)] * 4),
+        frames(*[(1, 1)] * 4),  # Four frames of term 1, with one entry each.
         "a",
         members("abcd"),
         commit_index=commit_index,
