@@ -1,4 +1,7 @@
-"""A failed lookup is not taken for a file that is no link."""
+"""An I/O error while reading the symbolic link `latest` is raised, and not taken to mean that it is no link.
+
+`latest` points to the newest published snapshot. `Cluster` writes a node's files on a simulated disk.
+"""
 
 import errno
 
@@ -10,6 +13,8 @@ from tests.support.histories import Cluster
 
 
 class UnreadableLinks(SimDisk):
+    """A disk on which reading the link `latest` fails while `fails` is set."""
+
     fails = False
 
     def read_link(self, path):
@@ -20,9 +25,11 @@ class UnreadableLinks(SimDisk):
 
 @pytest.mark.parametrize("read", [latest, list_published])
 def test_an_unreadable_link_is_neither_absent_nor_a_second_snapshot(read):
-    cluster = Cluster.fresh(disk := UnreadableLinks(), "/cluster")
+    disk = UnreadableLinks()
+    cluster = Cluster.fresh(disk, "/cluster")
     cluster.snapshot()
     disk.fails = True
+
     with pytest.raises(OSError) as failure:
         read(disk, cluster.paths.snapshots)
     assert failure.value.errno == errno.EIO

@@ -1,4 +1,12 @@
-"""Install: what arrives is what was promised, despite lost calls, damage and crashes; tables are reused."""
+"""A joining node installs exactly the leader's snapshot, despite lost calls, corruption and crashes.
+
+An install has two steps. `fetch` downloads and verifies the table files and some log segments in scratch/,
+and reuses tables that the node has. `install.activate` then moves them into place. "Figure 13" is
+InstallSnapshot in the Raft paper.
+
+The files are on a `SimDisk`. Its `fork` returns a copy, `crash` the disk after a power failure, and `kill`
+the disk after the process died. The operation with the number `crash_at` raises SimCrash.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +44,7 @@ JOINER = Paths("/joiner")
 
 
 class InlineThread:
-    """An env.Lane that runs everything at once."""
+    """An I/O thread that runs its work immediately, in the caller's thread."""
 
     def submit(self, work: Callable[[], Any], done: Any) -> None:
         done(work(), None)
@@ -49,8 +57,12 @@ class InlineThread:
 
 
 class Leader:
-    """The network as a joining node sees it: a leader that serves its published snapshot. `fail` makes calls
-    fail, `corruption` may change the answers."""
+    """The network as a joining node sees it: a leader that serves its published snapshot.
+
+    Attributes:
+        fail: Asked before each call. If it returns True, the call is lost.
+        corruption: Transforms each chunk of a file that is sent.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -68,16 +80,18 @@ class Leader:
         if method == "snapshot.describe":
             manifest = open_published(disk, f"{paths.snapshots}/{params[0] or 'latest'}")
             directory = f"{paths.snapshots}/{manifest.snapshot_id}"
-            sealed = [s for s in self.cluster.log.segments() if s.sealed]
+            sealed = [segment for segment in self.cluster.log.segments() if segment.sealed]
             return {
                 "id": manifest.snapshot_id,
                 "manifest": manifest_format.encode(manifest),
                 "tables": [
-                    [t.name, disk.stat(f"{directory}/{names.table_name(t.digest)}").size_bytes]
-                    for t in manifest.tables
+                    [table.name, disk.stat(f"{directory}/{names.table_name(table.digest)}").size_bytes]
+                    for table in manifest.tables
                 ],
-                "segments": [[s.name, s.bytes] for s in sealed[-2:]],
+                "segments": [[segment.name, segment.bytes] for segment in sealed[-2:]],
             }
+
+        # The other calls read a chunk of a segment, or of a file of a snapshot.
         *where, offset, length = params
         root = paths.wal if method == "segment.read" else f"{paths.snapshots}/{where[0]}"
         data = read_file(disk, f"{root}/{where[-1]}")[offset : offset + length]
@@ -96,6 +110,7 @@ class Leader:
 
 @pytest.fixture
 def leader() -> Leader:
+    """A leader with a snapshot of 60 rows, and sealed segments. Its disk also has the joiner's directory."""
     disk = SimDisk()
     cluster = Cluster.fresh(disk, "/world", 3)
     for number in range(60):
@@ -110,14 +125,17 @@ def leader() -> Leader:
 def fetch(
     leader: Leader, disk: SimDisk, offer: SnapshotOffer | None = None, **more: Any
 ) -> install.FetchedSnapshot:
+    """Fetch the leader's snapshot into the joiner's scratch directory on `disk`."""
     return asyncio.run(
         install.fetch(leader, "h:1", offer, disk, InlineThread(), JOINER, **more)  # type: ignore[arg-type]
     )
 
 
 def check_installed(disk: SimDisk, manifest: Manifest) -> None:
+    """Check that the joiner has this manifest, intact table files, and a log that ends at the manifest."""
     assert load_newest(disk, JOINER.store) == manifest
     verify_tables(disk, JOINER.store, manifest)
+
     history = manifest.history
     _, mark = decode_mark(read_file(disk, JOINER.sync_mark), "mark")
     files = LogFiles(disk, JOINER.wal, history.cluster_id, history.timeline)
@@ -130,16 +148,21 @@ def check_installed(disk: SimDisk, manifest: Manifest) -> None:
 def test_a_joiner_gets_tables_segments_and_a_log_after_them(leader: Leader) -> None:
     disk, manifest = leader.cluster.disk, leader.cluster.manifest
     assert isinstance(disk, SimDisk)
-    seen: list[tuple[int, int]] = []
+    progress_reports: list[tuple[int, int]] = []
     point = manifest.point
-    offer = SnapshotOffer(1, point.index, point.term, point.chain, 1)
-    fetched = fetch(leader, disk, offer, progress=lambda done, total: seen.append((done, total)))
-    assert seen[-1][0] == seen[-1][1] == fetched.bytes == leader.bytes_sent
+    offer = SnapshotOffer(1, point.index, point.term, point.chain, round=1)
+
+    fetched = fetch(leader, disk, offer, progress=lambda done, total: progress_reports.append((done, total)))
+    last_done, last_total = progress_reports[-1]
+    assert last_done == last_total == fetched.bytes == leader.bytes_sent
+
     install.activate(disk, JOINER, fetched, SEGMENT_BYTES)
     check_installed(disk, manifest)
     assert len([n for n in disk.list(JOINER.wal) if n in fetched.segments]) == 2
-    never = empty_base("n2", "h2", b"2" * 16, 1, b"x" * 16, 1, 1024)
-    publish(disk, JOINER, never)  # as an interrupted start of a new cluster leaves it
+
+    # Writing the vote publishes the snapshot, and removes what an interrupted start of a new cluster left.
+    leftover = empty_base("n2", "h2", b"2" * 16, 1, b"x" * 16, 1, 1024)
+    publish(disk, JOINER, leftover)
     write_vote(disk, JOINER, manifest, "n2", b"2" * 16, 1)
     assert [p.id for p in list_published(disk, JOINER.snapshots)] == [manifest.snapshot_id]
     assert open_view(disk, JOINER.store, manifest).count() == 60
@@ -149,18 +172,20 @@ def test_a_joiner_gets_tables_segments_and_a_log_after_them(leader: Leader) -> N
 def test_every_crash_point_of_placing(leader: Leader) -> None:
     """Bug 9: the log was dropped before its replacement was durable, and the node never started again. Figure
     13, InstallSnapshot 5."""
-    model, manifest = leader.cluster.disk, leader.cluster.manifest
-    assert isinstance(model, SimDisk)
-    fetched = fetch(leader, model)
-    steps = 0
+    original_disk, manifest = leader.cluster.disk, leader.cluster.manifest
+    assert isinstance(original_disk, SimDisk)
+    fetched = fetch(leader, original_disk)
+    crashes = 0
     for with_old_log in (False, True):
-        base = model.fork()
+        base = original_disk.fork()
         if with_old_log:
             base.make_dirs(JOINER.wal)
             for path in (f"{JOINER.wal}/old.wal", JOINER.sync_mark, JOINER.vote):
                 write_new(base, path, b"old")
             base.sync_dir(JOINER.wal)
             base.sync_dir(JOINER.raft)
+
+        # Crash at each of the first 80 disk operations, and recover as a start does.
         for step in range(80):
             disk = base.fork()
             disk.crash_at = disk.operations + step
@@ -169,32 +194,39 @@ def test_every_crash_point_of_placing(leader: Leader) -> None:
             except SimCrash:
                 disk = disk.crash(random.Random(step))
                 renames.finish(disk, JOINER)
-                steps += 1
+                crashes += 1
             disk.crash_at = None
+
+            # The node has its old state, the complete new one, or none at all. Its vote is never touched.
             if disk.exists(f"{JOINER.wal}/old.wal"):
                 assert read_file(disk, JOINER.sync_mark) == b"old"
                 assert load_newest(disk, JOINER.store) is None
             elif disk.exists(JOINER.sync_mark):
                 check_installed(disk, manifest)
             assert disk.exists(JOINER.vote) is with_old_log
+
+            # Another install succeeds in any case.
             again = fetch(leader, disk)
             install.activate(disk, JOINER, again, SEGMENT_BYTES)
             check_installed(disk, manifest)
-    assert steps > 40
+    assert crashes > 40
 
 
 def test_lost_calls_are_repeated_and_what_arrived_is_not_fetched_again(leader: Leader) -> None:
     """Figure 13, InstallSnapshot 2..4."""
     disk = leader.cluster.disk
     assert isinstance(disk, SimDisk)
-    calls = iter([False, False, True, True, True])
-    leader.fail = lambda: next(calls, False)
+    # Two calls succeed. The third is lost, and so are its retries.
+    is_lost = iter([False, False, True, True, True])
+    leader.fail = lambda: next(is_lost, False)
     with pytest.raises(Unavailable):
         fetch(leader, disk)
     sent = leader.bytes_sent
     assert sent > 0
+
     fetched = fetch(leader, disk)
-    assert fetched.bytes < sent + fetched.bytes == leader.bytes_sent
+    assert sent + fetched.bytes == leader.bytes_sent
+    assert fetched.bytes < leader.bytes_sent
     install.activate(disk, JOINER, fetched, SEGMENT_BYTES)
     check_installed(disk, leader.cluster.manifest)
 
@@ -202,47 +234,53 @@ def test_lost_calls_are_repeated_and_what_arrived_is_not_fetched_again(leader: L
 def test_an_interrupted_file_is_continued_even_after_a_power_failure(
     leader: Leader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each unfinished file was fetched from its beginning again (rke2#4771: a big one never arrived)."""
+    """Bug: each unfinished file was fetched from its beginning again (rke2#4771: a big one never arrived)."""
     disk = leader.cluster.disk
     assert isinstance(disk, SimDisk)
-    whole = fetch(leader, disk.fork()).bytes
+    total_bytes = fetch(leader, disk.fork()).bytes
     leader.bytes_sent = 0
-    monkeypatch.setattr("neumann.storage.snapshot.fetch.CHUNK_BYTES", 200)
+    chunk_bytes = 200
+    monkeypatch.setattr("neumann.storage.snapshot.fetch.CHUNK_BYTES", chunk_bytes)
     monkeypatch.setattr("neumann.storage.snapshot.fetch._RETRY_S", 0.0)
-    rounds, came = 0, 0
+
+    # Fetch in rounds that each break off, with a power failure after every second one.
+    rounds, sent_before = 0, 0
     while rounds < 100:
-        calls = iter([False] * 5)  # the description and four chunks arrive, and then nothing more
-        leader.fail = lambda calls=calls: next(calls, True)  # type: ignore[misc]
+        is_lost = iter([False] * 5)  # The description and four chunks arrive, and nothing more.
+        leader.fail = lambda is_lost=is_lost: next(is_lost, True)  # type: ignore[misc]
         try:
             fetched = fetch(leader, disk)
         except Unavailable:
             rounds += 1
-            assert leader.bytes_sent > came, "each round moves something"
-            came = leader.bytes_sent
+            assert leader.bytes_sent > sent_before, "each round moves something"
+            sent_before = leader.bytes_sent
             if rounds % 2:
                 leader.cluster.disk = disk = disk.crash(random.Random(rounds))
         else:
             break
+
     assert 2 < rounds < 100
-    assert whole <= leader.bytes_sent <= whole + rounds * 3 * 200, "but for chunks beside a lost one"
+    # Only the chunks that were requested beside a lost one are sent twice.
+    assert total_bytes <= leader.bytes_sent <= total_bytes + rounds * 3 * chunk_bytes
+
     install.activate(disk, JOINER, fetched, SEGMENT_BYTES)
     check_installed(disk, leader.cluster.manifest)
 
 
 def check_after_power_failure(leader: Leader, disk: SimDisk, fetched: install.FetchedSnapshot) -> None:
-    """Install after a power failure: every byte of the tables and of the log is on the disk."""
+    """Activate the snapshot, and check that a power failure then loses no byte of its tables and segments."""
     install.activate(disk, JOINER, fetched, SEGMENT_BYTES)
     assert fetched.segments
     for seed in range(4):
         after = disk.fork().crash(random.Random(seed))
         check_installed(after, leader.cluster.manifest)
         for name in fetched.segments:
-            there = read_file(leader.cluster.disk, f"{leader.cluster.paths.wal}/{name}")
-            assert read_file(after, f"{JOINER.wal}/{name}") == there
+            original = read_file(leader.cluster.disk, f"{leader.cluster.paths.wal}/{name}")
+            assert read_file(after, f"{JOINER.wal}/{name}") == original
 
 
 class FailingDisk(SimDisk):
-    """Sync number `fails` of a file that is being fetched fails."""
+    """A disk that counts the syncs of files that are being fetched, and fails sync number `fails`."""
 
     fails = -1
     syncs = 0
@@ -261,6 +299,7 @@ def test_an_fsync_that_failed_leaves_no_hole(leader: Leader, monkeypatch: pytest
     took them for clean, and the check read them from memory. A power failure then left a gap in the installed
     file."""
     monkeypatch.setattr("neumann.storage.snapshot.fetch.CHUNK_BYTES", 100)
+    # Fail each sync in turn, until a fetch needs fewer syncs than that.
     for number in itertools.count():
         disk = FailingDisk()
         disk.make_dirs(JOINER.root)
@@ -277,7 +316,8 @@ def test_an_fsync_that_failed_leaves_no_hole(leader: Leader, monkeypatch: pytest
 @pytest.mark.integration
 def test_a_process_that_was_killed_before_an_fsync_leaves_no_hole(leader: Leader) -> None:
     """Bug: the process was killed after it had written the last bytes of a file, but before the fsync. The
-    next run found the file whole, and never synced it."""
+    next run found the file complete, and never synced it."""
+    # Kill the process at each disk operation in turn, until a fetch needs fewer than that.
     for step in itertools.count(1):
         disk = SimDisk()
         disk.make_dirs(JOINER.root)
@@ -295,10 +335,13 @@ def test_a_process_that_was_killed_before_an_fsync_leaves_no_hole(leader: Leader
 def test_a_file_that_fails_its_check_is_fetched_again(leader: Leader) -> None:
     disk = leader.cluster.disk
     assert isinstance(disk, SimDisk)
-    calls = iter([False, False, True, True, True])
-    leader.fail = lambda: next(calls, False)
+    # Two calls succeed. The third is lost, and so are its retries.
+    is_lost = iter([False, False, True, True, True])
+    leader.fail = lambda: next(is_lost, False)
     with pytest.raises(Unavailable):
         fetch(leader, disk)
+
+    # A partial download with wrong bytes is continued, fails its check, and is discarded.
     scratch = f"{install.scratch_directory(JOINER)}/store"
     name = names.table_name(leader.cluster.manifest.tables[0].digest)
     if disk.exists(f"{scratch}/{name}"):
@@ -306,6 +349,7 @@ def test_a_file_that_fails_its_check_is_fetched_again(leader: Leader) -> None:
     write_new(disk, f"{scratch}/{name}.tmp", b"debris")
     with pytest.raises(Corrupt):
         fetch(leader, disk)
+
     install.activate(disk, JOINER, fetch(leader, disk), SEGMENT_BYTES)
     check_installed(disk, leader.cluster.manifest)
 
@@ -313,57 +357,68 @@ def test_a_file_that_fails_its_check_is_fetched_again(leader: Leader) -> None:
 def test_tables_that_are_here_are_reused_unless_they_are_corrupt(leader: Leader) -> None:
     disk, manifest = leader.cluster.disk, leader.cluster.manifest
     assert isinstance(disk, SimDisk)
-    old = "/joiner/aside/x/store"
-    disk.make_dirs(old)
+    old_store = "/joiner/aside/x/store"
+    disk.make_dirs(old_store)
     name = names.table_name(manifest.tables[0].digest)
     data = read_file(disk, f"{leader.cluster.paths.store}/{name}")
-    write_new(disk, f"{old}/{name}", data)
-    only_segments = fetch(leader, disk.fork(), reuse=[old]).bytes
-    disk.flip(f"{old}/{name}", 20, 3)
-    with_table = fetch(leader, disk.fork(), reuse=[old]).bytes
-    assert with_table == only_segments + len(data)
+    write_new(disk, f"{old_store}/{name}", data)
+
+    bytes_with_reuse = fetch(leader, disk.fork(), reuse=[old_store]).bytes
+    disk.flip(f"{old_store}/{name}", 20, 3)
+    bytes_without_reuse = fetch(leader, disk.fork(), reuse=[old_store]).bytes
+    assert bytes_without_reuse == bytes_with_reuse + len(data)
 
 
-def test_a_table_that_rotted_here_gives_way_to_the_one_that_was_fetched(leader: Leader) -> None:
-    """The good table was fetched and then thrown away, because the damaged one had its name in store/."""
+def test_a_corrupt_local_table_is_replaced_by_the_fetched_one(leader: Leader) -> None:
+    """Bug: the good table was fetched and then discarded, because the corrupt one had its name in store/."""
     disk, manifest = leader.cluster.disk, leader.cluster.manifest
     assert isinstance(disk, SimDisk)
     disk.make_dirs(JOINER.store)
     name = names.table_name(manifest.tables[0].digest)
     write_new(disk, f"{JOINER.store}/{name}", read_file(disk, f"{leader.cluster.paths.store}/{name}"))
     disk.flip(f"{JOINER.store}/{name}", 20, 3)
+
     install.activate(disk, JOINER, fetch(leader, disk), SEGMENT_BYTES)
     check_installed(disk, manifest)
-    assert not [left for left in disk.list(JOINER.store) if left.endswith(names.TEMPORARY)]
+    assert not [file_name for file_name in disk.list(JOINER.store) if file_name.endswith(names.TEMPORARY)]
 
 
 def test_corruption_in_transit_is_never_installed(leader: Leader) -> None:
-    """An answer that was not bytes ended in a TypeError, or became that many zeros."""
+    """Bug: a reply that was not bytes caused a TypeError, or became that many zeros."""
     disk = leader.cluster.disk
     assert isinstance(disk, SimDisk)
+
+    # A flipped bit, a short chunk, and replies of another type.
     leader.corruption = lambda data: data[:-1] + bytes([data[-1] ^ 1])
     with pytest.raises(Corrupt):
         fetch(leader, disk)
     leader.corruption = lambda data: data[:-1]
     with pytest.raises(Corrupt):
         fetch(leader, disk)
-    for rubbish in (None, 7, "text"):
-        leader.corruption = lambda _, rubbish=rubbish: rubbish  # type: ignore[misc]
+    for garbage in (None, 7, "text"):
+        leader.corruption = lambda _, garbage=garbage: garbage  # type: ignore[misc]
         with pytest.raises(Corrupt, match="expected bytes"):
             fetch(leader, disk)
+
+    # An intact snapshot, but not the one that was offered.
     leader.corruption = lambda data: data
     point = leader.cluster.manifest.point
     with pytest.raises(Corrupt, match="offered"):
-        fetch(leader, disk, SnapshotOffer(1, point.index, point.term, point.chain ^ 1, 1))
+        fetch(leader, disk, SnapshotOffer(1, point.index, point.term, point.chain ^ 1, round=1))
+
     assert not disk.exists(JOINER.store)
     assert not disk.exists(JOINER.raft)
 
 
 @pytest.mark.parametrize("bytes_per_s", [10_000, 180_000, 100_000_000])
 def test_the_chunks_follow_the_speed_of_the_link(bytes_per_s: int) -> None:
-    content, lengths, disk, loop = random.Random(1).randbytes(6_000_000), [], SimDisk(), SimLoop()
+    content = random.Random(1).randbytes(6_000_000)
+    lengths = []
+    disk, loop = SimDisk(), SimLoop()
 
     class Link:
+        """A link that sends one chunk at a time at `bytes_per_s`, and records their lengths."""
+
         busy = asyncio.Lock()
 
         async def call(self, address, method, params, timeout_s):
@@ -381,5 +436,7 @@ def test_the_chunks_follow_the_speed_of_the_link(bytes_per_s: int) -> None:
     disk.make_dirs("/data")
     with contextlib.closing(loop):
         assert loop.run(transfer(), 1000) == len(content)
+
     assert read_file(disk, "/data/file") == content
+    # Only the fast link reaches the largest chunk size.
     assert (max(lengths) == CHUNK_BYTES) == (bytes_per_s > CHUNK_BYTES)

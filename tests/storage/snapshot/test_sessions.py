@@ -1,4 +1,7 @@
-"""Sessions are most of a manifest, so a node must not hold those of all its snapshots at once."""
+"""Client sessions are most of a manifest, so a node must not load those of all its snapshots at once.
+
+`READERS` are the operations that go through all published snapshots.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +22,7 @@ from neumann.storage.snapshot.transfer import describe
 from tests.storage.snapshot.published import snapshot
 
 DISK = RealDisk()
+# 100 sessions, each of which remembers 50 responses: (serial, index, outcome).
 ANSWERS = tuple((serial, 1000 + serial, 0) for serial in range(50))
 SESSIONS = tuple(SessionRecord(number, 49, ANSWERS) for number in range(100))
 
@@ -32,6 +36,7 @@ READERS: dict[str, Reader] = {
 
 
 def publish_snapshots(paths: Paths, count: int) -> Manifest:
+    """Publish `count` snapshots that have SESSIONS, and return the newest manifest."""
     first = snapshot(DISK, paths, 1)._replace(sessions=SESSIONS)
     for index in range(1, count + 1):
         manifest = first._replace(point=first.point._replace(index=index))
@@ -40,6 +45,7 @@ def publish_snapshots(paths: Paths, count: int) -> Manifest:
 
 
 def peak_bytes(reader: Reader, paths: Paths, count: int) -> int:
+    """Publish `count` snapshots, and return the peak memory that the reader then allocates."""
     newest = publish_snapshots(paths, count)
     tracemalloc.start()
     try:
@@ -52,13 +58,16 @@ def peak_bytes(reader: Reader, paths: Paths, count: int) -> int:
 @pytest.mark.integration
 @pytest.mark.parametrize("name", READERS)
 def test_memory_does_not_grow_with_the_number_of_snapshots(tmp_path: Path, name: str) -> None:
-    few, many = (peak_bytes(READERS[name], Paths(f"{tmp_path}/{count}"), count) for count in (2, 12))
-    assert many < 2 * few
+    with_two = peak_bytes(READERS[name], Paths(f"{tmp_path}/2"), count=2)
+    with_twelve = peak_bytes(READERS[name], Paths(f"{tmp_path}/12"), count=12)
+
+    assert with_twelve < 2 * with_two
 
 
 def test_a_snapshot_that_is_sent_or_shown_has_its_sessions(tmp_path: Path) -> None:
     paths = Paths(str(tmp_path))
     newest = publish_snapshots(paths, 2)
+
     sent = describe(DISK, paths, newest.history, "", [], None)["manifest"]
     assert manifest_format.decode(sent, "sent") == newest
     assert published.find(DISK, paths.snapshots, newest.snapshot_id).manifest == newest
