@@ -103,7 +103,7 @@ async def test_a_leader_that_holds_writes_for_long_steps_down(world):
     released = stall_flushes(leader)
 
     writing = asyncio.create_task(write(world, SIX_MEMTABLES))
-    await world.until(lambda: world.leading() not in (None, leader), SETTLE_S, "another leader")
+    await world.until(lambda: world.leader() and world.leading() is not leader, SETTLE_S, "another leader")
 
     released.set()
     await asyncio.gather(writing, return_exceptions=True)  # The election may fail the held write.
