@@ -1,4 +1,8 @@
-"""A headless Chromium, driven over the WebDriver protocol of its own chromedriver."""
+"""A headless Chromium for the tests of the web console, driven through chromedriver's WebDriver API.
+
+A test opens a page, acts with `click` and `type`, and checks the page with JavaScript: `run` evaluates a
+script once, and `wait` repeats an expression until it is true.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,7 @@ _FLAGS = (
     "--disable-gpu",
     "--disable-quic",
     "--no-first-run",
-    "--disable-background-networking",  # without it, Chromium asks its maker's hosts
+    "--disable-background-networking",  # without it, Chromium contacts Google's hosts
     "--disable-component-update",
     "--disable-sync",
     "--disable-dev-shm-usage",
@@ -30,7 +34,7 @@ _WAIT_S = 90.0  # backups run at low priority, which is slow on a busy machine
 
 
 class Browser:
-    """One tab. As a context manager, it ends both programs."""
+    """One browser tab. Leaving its `with` block ends Chromium and chromedriver."""
 
     def __init__(self, profile: Path) -> None:
         require("chromium", "chromedriver")
@@ -38,6 +42,7 @@ class Browser:
         self._driver = subprocess.Popen(
             ["chromedriver", f"--port={self._port}"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
         )
+
         flags = [*_FLAGS, f"--user-data-dir={profile}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
         options = {"browserName": "chrome", "goog:chromeOptions": {"args": flags}}
         self._path = ""
@@ -59,6 +64,7 @@ class Browser:
         self._driver.wait(10)
 
     def _request(self, method: str, path: str, body: object = None) -> Any:
+        """Send one WebDriver command, assert that it succeeds, and return its value."""
         connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=60)
         try:
             connection.request(method, self._path + path, None if body is None else json.dumps(body))
@@ -71,7 +77,7 @@ class Browser:
 
     @staticmethod
     def until(holds: Any) -> Any:
-        """The first true result of this function."""
+        """Poll a function, and return its first true result. An OSError counts as false."""
 
         def result() -> Any:
             try:
@@ -96,22 +102,23 @@ class Browser:
             self._request("POST", "/window/rect", rectangle)
 
     def run(self, script: str, *values: object) -> Any:
-        """What this function body returns in the page; it may return a promise."""
+        """Run a JavaScript function body in the page, and return its result. A promise is awaited."""
         return self._request("POST", "/execute/sync", {"script": script, "args": values})
 
     def wait(self, expression: str) -> Any:
-        """The value of this expression in the page, once it is true."""
+        """Wait until a JavaScript expression is true, and return its value. A timeout shows the page."""
         try:
             return self.until(lambda: self.run(f"return {expression}"))
         except AssertionError as error:
             raise AssertionError(f"{expression} in: {self.run('return document.body.innerText')}") from error
 
     def _find(self, selector: str) -> str:
+        """Return WebDriver's id of the first element that matches a CSS selector."""
         element = self._request("POST", "/element", {"using": "css selector", "value": selector})
         return str(next(iter(element.values())))
 
     def click(self, selector: str) -> None:
-        """Click where the middle of this element is, whatever lies there."""
+        """Click at the center of an element. As for a user, anything that covers it gets the click."""
         x, y = self.run(
             """const element = document.querySelector(arguments[0]);
             element.scrollIntoView({block: "center"});
@@ -131,8 +138,8 @@ class Browser:
             return [box.x, box.width, box.y + box.height / 2]""",
             selector,
         )
-        for kind, share in (("mousePressed", start), ("mouseMoved", end), ("mouseReleased", end)):
-            x = left + share * width
+        for kind, fraction in (("mousePressed", start), ("mouseMoved", end), ("mouseReleased", end)):
+            x = left + fraction * width
             self._devtools("Input.dispatchMouseEvent", type=kind, x=x, y=y, button="left", clickCount=1)
 
     def type(self, selector: str, text: str) -> None:
@@ -140,7 +147,7 @@ class Browser:
         self._request("POST", f"/element/{self._find(selector)}/value", {"text": text})
 
     def look(self, path: Path, width: int = 1200, height: int = 900, *, dark: bool = False) -> None:
-        """Save a picture of the page."""
+        """Save a screenshot of the page, at this size and in the light or dark color scheme."""
         self.resize(width, height)
         features = [{"name": "prefers-color-scheme", "value": "dark" if dark else "light"}]
         self._devtools("Emulation.setEmulatedMedia", features=features)
@@ -148,12 +155,12 @@ class Browser:
         path.write_bytes(base64.b64decode(self._request("GET", "/screenshot")))
 
     def clipboard(self) -> str:
-        """The text that was copied last."""
+        """Return the text that was copied last."""
         self._devtools("Browser.grantPermissions", permissions=["clipboardReadWrite"])
         return str(self.run("return navigator.clipboard.readText()"))
 
     def resize(self, width: int, height: int) -> None:
-        """Give the page this size, as on a telephone or on a wall."""
+        """Set the size of the viewport, in pixels."""
         self._devtools(
             "Emulation.setDeviceMetricsOverride",
             width=width,
@@ -163,4 +170,5 @@ class Browser:
         )
 
     def _devtools(self, command: str, **parameters: object) -> None:
+        """Send a command of the Chrome DevTools protocol."""
         self._request("POST", "/goog/cdp/execute", {"cmd": command, "params": parameters})

@@ -1,4 +1,8 @@
-"""One real node with its HTTP server, in this process, and a client of it."""
+"""Fixtures for the tests of the HTTP API: one real node with its server in this process, and a client.
+
+Most tests use the fixture `web`. A test that needs other settings changes `node_config`, and passes the
+result to `serving`.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ from tests.server.browser import Browser
 
 
 class Reply(NamedTuple):
-    """An HTTP response with its whole body."""
+    """An HTTP response. The body is parsed JSON, bytes or text, and the header names are in lower case."""
 
     status: int
     body: Any
@@ -32,7 +36,7 @@ class Reply(NamedTuple):
 
 
 class Web:
-    """Talks to one node as curl would."""
+    """An HTTP client of one node. Through `node` and `server`, a test can also inspect their state."""
 
     def __init__(
         self,
@@ -48,21 +52,26 @@ class Web:
 
     async def request(self, method: str, path: str, body: Any = None, **options: Any) -> Reply:
         """Send one request. `body` is sent as JSON; bytes and files as they are."""
-        sent = (
-            {"data": body} if isinstance(body, bytes | io.BytesIO) else {} if body is None else {"json": body}
-        )
-        async with self.session.request(method, self.url + path, **sent, **options) as response:
+        if isinstance(body, bytes | io.BytesIO):
+            payload = {"data": body}
+        elif body is None:
+            payload = {}
+        else:
+            payload = {"json": body}
+
+        async with self.session.request(method, self.url + path, **payload, **options) as response:
             readers = {"application/json": response.json, "application/octet-stream": response.read}
-            read = await readers.get(response.content_type, response.text)()
-            return Reply(response.status, read, {k.lower(): v for k, v in response.headers.items()})
+            read_body = readers.get(response.content_type, response.text)
+            headers = {name.lower(): value for name, value in response.headers.items()}
+            return Reply(response.status, await read_body(), headers)
 
 
 class Planted:
-    """A route that is added later."""
+    """An extra route that tests add to the server, to stand for one that a developer adds later."""
 
     @route("POST", "/planted", "read")
     async def post_planted(self, request: Request, inputs: Inputs) -> Response:
-        """Nothing."""
+        """Return an empty object."""
         return json_response({})
 
 
@@ -75,15 +84,18 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 
 @pytest.fixture
 def node_config(tmp_path: Path, free_ports: Callable[[int], list[int]]) -> Config:
-    """The configuration of a single node with short timeouts and small limits."""
-    rpc, http = free_ports(2)
+    """The configuration of a single node with short timeouts and small limits.
+
+    The file `tmp_path / "token"` holds the token "s3cret", for tests that turn authentication on.
+    """
+    rpc_port, http_port = free_ports(2)
     (tmp_path / "token").write_text("s3cret\n")
     return Config(
         node=NodeConfig(
             id="n1",
             data_dir=str(tmp_path / "n1"),
-            listen=f"127.0.0.1:{rpc}",
-            admin_listen=f"127.0.0.1:{http}",
+            listen=f"127.0.0.1:{rpc_port}",
+            admin_listen=f"127.0.0.1:{http_port}",
         ),
         raft=RaftConfig(heartbeat_ms=10, election_timeout_ms=50),
         limits=LimitsConfig(key_bytes_max=64, value_bytes_max=4096, batch_rows_max=10),
@@ -93,12 +105,13 @@ def node_config(tmp_path: Path, free_ports: Callable[[int], list[int]]) -> Confi
 
 @asynccontextmanager
 async def serving(node_config: Config) -> AsyncIterator[Web]:
-    """A node that serves while the block runs."""
+    """Run a single node with its HTTP server, and yield a client as soon as the node is healthy."""
     async with AsyncExitStack() as stack:
         node = await Node.start(node_config, real_env(), bootstrap=True)
         stack.push_async_callback(node.stop)
         server = await admin.serve(node, node_config)
         stack.push_async_callback(server.close)
+
         async with aiohttp.ClientSession() as session:
             client = Web(session, f"http://{node_config.node.admin_listen}", node, server)
             async with asyncio.timeout(10):
@@ -112,6 +125,6 @@ async def serving(node_config: Config) -> AsyncIterator[Web]:
 
 @pytest.fixture
 async def web(node_config: Config) -> AsyncIterator[Web]:
-    """A serving node."""
+    """A client of a running node that has `node_config` and no rows."""
     async with serving(node_config) as client:
         yield client

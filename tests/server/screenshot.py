@@ -16,13 +16,14 @@ from tests.support.environment import isolate
 
 README_PICTURE = Path(__file__).resolve().parents[2] / "docs" / "console.png"
 _TABLE = "orders"
-_STEPS, _STEP_S = 240, 0.25
-_INCIDENT = range(160, 180)
+_STEPS = 240  # The shop runs for a minute, in steps of a quarter of a second.
+_STEP_S = 0.25
+_INCIDENT = range(160, 180)  # the steps in which the faulty script runs
 _ZEROED_PER_STEP = 30
 
 
 class _Shop:
-    """Orders come in, most are paid and shipped, and a few are cancelled."""
+    """Writes the traffic of a shop: orders come in, most are paid and shipped, and a few are cancelled."""
 
     def __init__(self, db: neumann.sync.Store) -> None:
         self._db = db
@@ -31,22 +32,30 @@ class _Shop:
         self._next_number = 10_000
 
     def do_business(self, step: int) -> None:
+        """Create, ship and pay some orders, at a rate that slowly rises and falls."""
         rate = 5 + 1.5 * math.sin(step / 25)
-        self._write({self._new_key(): self._new_order() for _ in range(self._about(rate))})
-        self._update(self._some(self._about(rate / 2), "paid"), status="shipped", parcel=f"P{7000 + step}")
-        self._update(self._some(self._about(rate / 2), "open"), status="paid")
+        self._write({self._new_key(): self._new_order() for _ in range(self._random_count_near(rate))})
+        self._update(
+            self._random_keys(self._random_count_near(rate / 2), "paid"),
+            status="shipped",
+            parcel=f"P{7000 + step}",
+        )
+        self._update(self._random_keys(self._random_count_near(rate / 2), "open"), status="paid")
+
+        # Now and then a customer changes an address, or cancels an order.
         if self._random.random() < 0.3:
-            self._update(self._some(1, "open"), address=f"{self._random.randrange(1, 99)} High Street")
+            self._update(self._random_keys(1, "open"), address=f"{self._random.randrange(1, 99)} High Street")
         if self._random.random() < 0.2:
-            for key in self._some(1, "open"):
+            for key in self._random_keys(1, "open"):
                 del self._orders[key]
                 self._db.delete(_TABLE, key)
 
     def zero_totals(self, script: neumann.sync.Store) -> None:
+        """Set the totals of the next orders to zero, through the connection of the faulty script."""
         keys = [key for key, order in self._orders.items() if order["total"]]
         self._write({key: self._orders[key] | {"total": 0} for key in keys[:_ZEROED_PER_STEP]}, script)
 
-    def _about(self, mean: float) -> int:
+    def _random_count_near(self, mean: float) -> int:
         return round(mean * self._random.uniform(0.5, 1.5))
 
     def _new_key(self) -> str:
@@ -56,7 +65,7 @@ class _Shop:
     def _new_order(self) -> dict[str, Any]:
         return {"total": self._random.randrange(900, 25_000) / 100, "status": "open"}
 
-    def _some(self, count: int, status: str) -> list[str]:
+    def _random_keys(self, count: int, status: str) -> list[str]:
         keys = [key for key, order in self._orders.items() if order["status"] == status]
         return self._random.sample(keys, min(count, len(keys)))
 
@@ -69,7 +78,8 @@ class _Shop:
             (db or self._db).batch([neumann.Put(_TABLE, key, order) for key, order in orders.items()])
 
 
-def _live_through_the_incident(cluster: Cluster) -> None:
+def _run_shop_with_incident(cluster: Cluster) -> None:
+    """Run the shop and the faulty script in real time, and wait until their writes are archived."""
     connect = partial(neumann.sync.connect, cluster.contact, **cluster.access)
     with connect(writer="gunicorn") as db, connect(writer="reprice.py") as script:
         shop, started_s = _Shop(db), time.monotonic()
@@ -82,9 +92,11 @@ def _live_through_the_incident(cluster: Cluster) -> None:
 
 
 def _select_the_incident(browser: Browser, url: str) -> None:
+    """Open the console's page of changes, and select the group of updates that changed `total`."""
     browser.open(f"{url}/#changes")
     browser.wait("document.querySelector('#writers .table button')")
     browser.click("#writers .table button")
+
     number = browser.wait("[...groups.rows].findIndex(row => row.innerText.includes('total')) + 1")
     browser.click(f"#groups tr:nth-child({number}) td:nth-child(2)")
     browser.wait("verdict.innerText == 'SAFE' && samples.rows.length")
@@ -97,6 +109,7 @@ def main() -> None:
     parser.add_argument("--height", type=int, default=1068)
     parser.add_argument("--dark", action="store_true")
     options = parser.parse_args()
+
     with tempfile.TemporaryDirectory(prefix="neumann-") as scratch:
         root = Path(scratch)
         (root / "backups").mkdir()
@@ -104,7 +117,8 @@ def main() -> None:
         with Cluster(root, sections=sections) as cluster, Browser(root / "profile") as browser:
             cluster.start("--bootstrap")
             cluster.wait_voters(3)
-            _live_through_the_incident(cluster)
+            _run_shop_with_incident(cluster)
+
             browser.resize(options.width, options.height)
             _select_the_incident(browser, cluster.leader().admin_url)
             browser.run("scrollTo(0, 0); document.documentElement.style.scrollbarWidth = 'none'")

@@ -1,4 +1,8 @@
-"""A server with TLS and tokens."""
+"""Runs a node with TLS and tokens in this process, for the tests of authentication.
+
+A test creates the files with `make_credentials`, puts them into a configuration with `with_tls`, and starts
+the node with `serving`.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +26,14 @@ from neumann.server.access import Access, load
 from neumann.server.reload import Reload
 
 
-class Closed(NamedTuple):
-    """A node that takes nobody without a credential. `tokens`: role -> token."""
+class SecuredNode(NamedTuple):
+    """A running node and the credentials of its callers.
+
+    Attributes:
+        reload: Its `access` checks the credentials of each caller.
+        tokens: One token for each role, by role.
+        files: The directory with the certificates, the keys and the tokens file.
+    """
 
     config: Config
     node: Node
@@ -32,20 +42,23 @@ class Closed(NamedTuple):
     files: Path
 
     def context(self, name: str = "") -> ssl.SSLContext:
-        """TLS for a caller, with the certificate of that name."""
-        own = (f"{self.files}/{name}.pem", f"{self.files}/{name}.key") if name else ("", "")
-        return client_context(f"{self.files}/ca.pem", *own)
+        """Return a client's TLS context, which presents the certificate `name` if one is given."""
+        certificate_and_key = (f"{self.files}/{name}.pem", f"{self.files}/{name}.key") if name else ("", "")
+        return client_context(f"{self.files}/ca.pem", *certificate_and_key)
 
 
 def run(*words: str) -> str:
-    """One call of neumann-admin in this process."""
+    """Run a neumann-admin command in this process, assert that it succeeds, and return its output."""
     result = CliRunner().invoke(commands.group, words, catch_exceptions=False)
     assert result.exit_code == 0, result.output
     return result.output
 
 
 def make_credentials(files: Path) -> dict[str, str]:
-    """Certificates of n1 and n2, and a token for each role."""
+    """Create certificates and one token per role in `files`, and return the tokens by role.
+
+    The certificates are for n1, n2 and "stranger", which is not a node. A token is named "a-ROLE".
+    """
     run("cert-create", "--dir", str(files), "n1=127.0.0.1", "n2=127.0.0.1", "stranger=127.0.0.1")
     tokens = {}
     for role in ROLES:
@@ -55,7 +68,7 @@ def make_credentials(files: Path) -> dict[str, str]:
 
 
 def with_tls(config: Config, files: Path, mode: str) -> Config:
-    """The same configuration with these certificates and tokens."""
+    """Return the configuration with this TLS mode, the credentials in `files`, and an absent peer n2."""
     security = SecurityConfig(
         tls=mode,
         tls_cert_file=str(files / "n1.pem"),
@@ -68,16 +81,17 @@ def with_tls(config: Config, files: Path, mode: str) -> Config:
 
 
 @asynccontextmanager
-async def serving(config: Config, tokens: dict[str, str], files: Path) -> AsyncIterator[Closed]:
-    """A node that serves HTTP and RPC."""
-    guard = Access(load(real_env().disk, config))
+async def serving(config: Config, tokens: dict[str, str], files: Path) -> AsyncIterator[SecuredNode]:
+    """Run a node that serves HTTP and RPC for the duration of the block."""
+    access = Access(load(real_env().disk, config))
+    # The node starts without peers, so that it leads at once. It gets the full configuration afterwards.
     alone = replace(config, node=replace(config.node, peers={}))
     async with AsyncExitStack() as stack:
-        node = await Node.start(alone, real_env(guard.tls), bootstrap=True)
+        node = await Node.start(alone, real_env(access.tls), bootstrap=True)
         stack.push_async_callback(node.stop)
         node.take_config(config)
-        stack.push_async_callback((await rpc_server.serve(node, config.node.listen, guard)).close)
-        reload = Reload(node, config, None, guard)
+        stack.push_async_callback((await rpc_server.serve(node, config.node.listen, access)).close)
+        reload = Reload(node, config, None, access)
         stack.push_async_callback((await admin.serve(node, config, reload)).close)
         await node.barrier()
-        yield Closed(config, node, reload, tokens, files)
+        yield SecuredNode(config, node, reload, tokens, files)

@@ -1,4 +1,7 @@
-"""Administration over HTTP, against a real node."""
+"""The administrative HTTP routes: snapshots, pauses, restore points, members, metrics and tokens.
+
+`web` is an HTTP client of a real single node "n1" in this process (see conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -27,24 +30,28 @@ from tests.server.conftest import Web, serving
 
 async def test_a_snapshot_is_there_when_the_response_comes(web: Web) -> None:
     await web.request("PUT", "/kv/t/k", 1)
+
     created = await web.request("POST", "/admin/snapshot")
     assert created.status == 200
     assert set(created.body) >= {"id", "index", "term", "time", "digest", "durable_on"}
     assert created.body["durable_on"] == ["n1"]
+
     listed = (await web.request("GET", "/admin/snapshots")).body["snapshots"]
     assert listed[0]["id"] == created.body["id"]
     assert listed[0]["complete"] is True
-    one = (await web.request("GET", f"/admin/snapshots/{created.body['id']}")).body
-    assert one["digest"] == created.body["digest"]
-    assert len(one["tables"]) == 1
-    assert Path(one["path"], "manifest").exists()
+
+    details = (await web.request("GET", f"/admin/snapshots/{created.body['id']}")).body
+    assert details["digest"] == created.body["digest"]
+    assert len(details["tables"]) == 1
+    assert Path(details["path"], "manifest").exists()
 
 
 async def test_a_snapshot_that_is_only_begun(web: Web) -> None:
-    begun = await web.request("POST", "/admin/snapshot?wait=false")
-    assert begun.status == 202
+    accepted = await web.request("POST", "/admin/snapshot?wait=false")
+    assert accepted.status == 202
+
     async with asyncio.timeout(10):
-        while (await web.request("GET", f"/admin/snapshots/{begun.body['id']}")).status != 200:
+        while (await web.request("GET", f"/admin/snapshots/{accepted.body['id']}")).status != 200:
             await asyncio.sleep(0.02)
 
 
@@ -55,13 +62,18 @@ async def test_no_such_snapshot(web: Web) -> None:
 
 async def test_writes_while_paused(web: Web) -> None:
     await web.request("PUT", "/kv/t/k", 1)
+
     paused = await web.request("POST", "/admin/writes/pause", {"max_s": 60, "reason": "tar"})
     assert paused.status == 200
     assert (paused.body["applied_by"], paused.body["laggards"]) == (["n1"], [])
+
+    # While writes are paused, a put is refused and a get works.
     refused = await web.request("PUT", "/kv/t/k", 2)
     assert (refused.status, refused.body["code"]) == (503, "paused")
     assert refused.headers["retry-after"] == "1"
     assert (await web.request("GET", "/kv/t/k")).body == 1
+
+    # After the resume, writes work again, and a second resume is refused.
     resumed = await web.request("POST", "/admin/writes/resume")
     assert resumed.status == 200
     assert resumed.body["unchanged_since"] == paused.body["index"]
@@ -70,7 +82,7 @@ async def test_writes_while_paused(web: Web) -> None:
     assert (again.status, again.body["code"]) == (409, "refused")
 
 
-PAUSES_THAT_ARE_REFUSED = (
+INVALID_PAUSE_BODIES = (
     b"[]",
     b"{",
     b'{"max_s": "x"}',
@@ -82,9 +94,10 @@ PAUSES_THAT_ARE_REFUSED = (
 
 
 async def test_pauses_that_are_refused(web: Web) -> None:
-    for body in PAUSES_THAT_ARE_REFUSED:
+    for body in INVALID_PAUSE_BODIES:
         refused = await web.request("POST", "/admin/writes/pause", body)
         assert (refused.status, refused.body["code"]) == (400, "bad_input"), body
+
     assert (await web.request("PUT", "/kv/t/k", 1)).status == 200
 
 
@@ -92,6 +105,7 @@ async def test_restore_points(web: Web) -> None:
     created = await web.request("POST", "/admin/restore-points", {"name": "before the upgrade"})
     assert created.status == 200
     assert created.body["index"] > 0
+
     assert (await web.request("POST", "/admin/restore-points", {"name": ""})).status == 400
     assert (await web.request("POST", "/admin/restore-points", {"name": 5})).status == 400
     assert (await web.request("POST", "/admin/restore-points", {"nam": "x"})).status == 400
@@ -99,12 +113,15 @@ async def test_restore_points(web: Web) -> None:
 
 async def test_status_cluster_info_and_stats(web: Web) -> None:
     await web.request("PUT", "/kv/t/k", 1)
+
     status = (await web.request("GET", "/admin/status")).body
     assert (status["verdict"], status["leader"]) == ("SAFE", "n1")
     assert (await web.request("GET", "/admin/members")).body["members"] == status["members"]
     assert "on" in (await web.request("GET", "/admin/archive")).body
+
     info = (await web.request("GET", "/admin/cluster")).body
     assert info["cluster_id"] == status["cluster_id"]
+
     stats = (await web.request("GET", "/admin/stats")).body
     assert next(iter(stats)) == "total_entries"
     assert (stats["total_entries"], info["rows"]) == (1, 1)
@@ -119,27 +136,30 @@ async def test_metrics(web: Web) -> None:
     await web.request("PUT", "/kv/t/k", 1)
     await web.request("GET", "/kv/t/absent")
     await web.request("GET", "/kv/t/k?stale=true")
+
     text = (await web.request("GET", "/metrics")).body
-    lines = dict(line.rsplit(" ", 1) for line in text.splitlines() if not line.startswith("#"))
-    assert lines["neumann_is_leader"] == "1.0"
-    assert lines["neumann_snapshot_last_index"] == "0.0"
-    assert lines['neumann_members{role="voter"}'] == "1.0"
-    assert lines['neumann_http_requests_total{code="404",route="/kv/{table}/{key}"}'] == "1.0"
-    assert lines['neumann_http_request_seconds_count{route="/kv/{table}/{key}"}'] == "3.0"
-    assert float(lines["neumann_put_seconds_count"]) >= 1
-    assert [lines[f'neumann_get_seconds_count{{kind="{kind}"}}'] for kind in ("linearizable", "stale")] == [
-        "1.0",
-        "1.0",
-    ]
-    assert any(name.startswith("neumann_build_info{") for name in lines)
-    assert any(name.startswith("process_") for name in lines)
+    samples = dict(line.rsplit(" ", 1) for line in text.splitlines() if not line.startswith("#"))
+
+    assert samples["neumann_is_leader"] == "1.0"
+    assert samples["neumann_snapshot_last_index"] == "0.0"
+    assert samples['neumann_members{role="voter"}'] == "1.0"
+    assert samples['neumann_http_requests_total{code="404",route="/kv/{table}/{key}"}'] == "1.0"
+    assert samples['neumann_http_request_seconds_count{route="/kv/{table}/{key}"}'] == "3.0"
+    assert float(samples["neumann_put_seconds_count"]) >= 1
+    assert samples['neumann_get_seconds_count{kind="linearizable"}'] == "1.0"
+    assert samples['neumann_get_seconds_count{kind="stale"}'] == "1.0"
+    assert any(name.startswith("neumann_build_info{") for name in samples)
+    assert any(name.startswith("process_") for name in samples)
 
 
 async def test_the_state_of_a_snapshot_fits_the_first_screen_of_watch(web: Web) -> None:
+    """`watch 'curl .../metrics | grep snapshot'` shows 22 lines on a terminal of 24."""
     await web.request("POST", "/admin/snapshot")
     await web.request("GET", "/admin/snapshots")
+
     text = (await web.request("GET", "/metrics")).body
     screen = [line.split()[0] for line in text.splitlines() if "snapshot" in line][:22]
+
     for name in ("in_progress", "last_index", "last_success_timestamp_seconds", "failures_total"):
         assert f"neumann_snapshot_{name}" in screen
 
@@ -147,13 +167,20 @@ async def test_the_state_of_a_snapshot_fits_the_first_screen_of_watch(web: Web) 
 async def test_each_metric_of_the_table_is_exported(web: Web) -> None:
     """Bug: the table and the reference listed seven metrics that no node exported."""
     await web.request("GET", "/admin/stats")
-    of_faces = {"build_info", "http_requests_total", "http_request_seconds"}
-    of_protect = PROTECTION_METRICS | COPY_METRICS  # only with `protect`, where its own test looks for them
-    assert set(web.node.gauges()) | set(Access().gauges()) | of_faces | of_protect == set(METRICS)
+
+    # The node, its access control and its HTTP server together provide exactly the declared metrics.
+    http_metrics = {"build_info", "http_requests_total", "http_request_seconds"}
+    protect_metrics = PROTECTION_METRICS | COPY_METRICS  # Only with `protect`, whose own test checks them.
+    assert set(web.node.gauges()) | set(Access().gauges()) | http_metrics | protect_metrics == set(METRICS)
+
+    # Each metric without labels is on the page.
     text = (await web.request("GET", "/metrics")).body
     for name, spec in METRICS.items():
-        assert spec.labels or name in of_protect or f"\n{PREFIX}{name}" in text, name
+        if not spec.labels and name not in protect_metrics:
+            assert f"\n{PREFIX}{name}" in text, name
     assert any(web.node.host.metrics.loop_stall_seconds.buckets)
+
+    # The figures of disk usage count a published snapshot.
     await web.request("POST", "/admin/snapshot")
     usage = usage_of(web.node.env.disk, web.node.paths, log_bytes=0)
     assert usage.published > 0
@@ -171,8 +198,10 @@ async def test_errors_outside_of_routes(web: Web) -> None:
 
 async def test_a_client_that_goes_away_cancels_nothing(web: Web) -> None:
     url = f"{web.url}/kv/t/k"
+    # The client gives up after half a millisecond. Later writes must still complete.
     with contextlib.suppress(TimeoutError):
         await web.session.put(url, json=1, timeout=aiohttp.ClientTimeout(total=0.0005))
+
     async with asyncio.timeout(10):
         for number in range(2, 4):
             await web.request("PUT", "/kv/t/k", number)
@@ -180,17 +209,21 @@ async def test_a_client_that_goes_away_cancels_nothing(web: Web) -> None:
 
 
 async def test_a_node_without_a_leader_reports_it(node_config: Config) -> None:
-    """It was started without --bootstrap, so it waits."""
+    """The node is started without --bootstrap, so it waits and never gets a leader."""
     node = await Node.start(node_config, real_env())
     server = await admin.serve(node, node_config)
     try:
         async with aiohttp.ClientSession() as session:
             web = Web(session, f"http://{node_config.node.admin_listen}", node)
+
+            # It is alive but not healthy, and reports the remedy.
             health = await web.request("GET", "/health")
             assert (health.status, health.body["code"]) == (503, "unavailable")
             assert "with --bootstrap" in health.body["remedy"]
             assert (await web.request("GET", "/health/live")).status == 200
             assert (await web.request("GET", "/metrics")).status == 200
+
+            # Each route that needs a leader returns 503.
             for method, path in (
                 ("PUT", "/kv/t/k"),
                 ("GET", "/kv/t/k"),
@@ -203,6 +236,8 @@ async def test_a_node_without_a_leader_reports_it(node_config: Config) -> None:
                 refused = await web.request(method, path, 1 if method == "PUT" else None)
                 assert (refused.status, refused.body["code"]) == (503, "unavailable"), path
                 assert "retry-after" in refused.headers
+
+            # The status is still available.
             assert (await web.request("GET", "/admin/status")).body["verdict"] == "DOWN"
             assert (await web.request("GET", "/admin/members")).status == 503
             assert (await web.request("GET", "/admin/archive")).status == 503
@@ -218,13 +253,16 @@ async def test_the_token(node_config: Config, tmp_path: Path) -> None:
     try:
         async with aiohttp.ClientSession() as session:
             web = Web(session, f"http://{config.node.admin_listen}", node)
+
             for invalid in ({}, {"Authorization": "Bearer other"}, {"Authorization": "Bearer s3cre"}):
                 for path in ("/kv", "/metrics", "/admin/status", "/nowhere"):
                     refused = await web.request("GET", path, headers=invalid)
                     assert (refused.status, refused.body["code"]) == (401, "unauthorized")
                     assert refused.headers["www-authenticate"] == "Bearer"
-            right = {"Authorization": "Bearer s3cret"}
-            assert (await web.request("GET", "/metrics", headers=right)).status == 200
+
+            # The right token is admitted, and the liveness probe needs none.
+            valid = {"Authorization": "Bearer s3cret"}
+            assert (await web.request("GET", "/metrics", headers=valid)).status == 200
             assert (await web.request("GET", "/health/live")).status == 200
     finally:
         await server.close()
@@ -233,8 +271,11 @@ async def test_the_token(node_config: Config, tmp_path: Path) -> None:
 
 async def test_token_files_that_are_refused(web: Web, tmp_path: Path) -> None:
     config = replace(web.node.config, security=SecurityConfig(token_file=str(tmp_path / "bad")))
+    # The file is missing.
     with pytest.raises(ConfigError, match="token_file"):
         await admin.serve(web.node, config)
+
+    # The file does not hold a valid token.
     for content in ("", "two words", "é"):
         (tmp_path / "bad").write_text(content)
         with pytest.raises(ConfigError, match="token_file"):
@@ -247,6 +288,7 @@ async def test_a_port_that_is_taken(web: Web) -> None:
         taken.listen()
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         config = replace(web.node.config, node=replace(web.node.config.node, admin_listen=address))
+
         with pytest.raises(InUse, match=address):
             await admin.serve(web.node, config)
 
@@ -256,21 +298,23 @@ async def test_members(web: Web) -> None:
         "POST", "/admin/members", {"id": "n9", "address": "127.0.0.1:9", "learner": True}
     )
     assert (added.status, [m["role"] for m in added.body["members"]]) == (200, ["leader", "learner"])
+
     for path, body, status in (
-        ("/admin/members", {"id": "n9", "address": "127.0.0.1:9"}, 409),
-        ("/admin/members", {"id": "n8"}, 400),
-        ("/admin/members", {"id": "n8", "address": "h:1", "learner": 1}, 400),
-        ("/admin/members/n9/promote", None, 409),
-        ("/admin/members/n8/promote", None, 404),
+        ("/admin/members", {"id": "n9", "address": "127.0.0.1:9"}, 409),  # already a member
+        ("/admin/members", {"id": "n8"}, 400),  # no address
+        ("/admin/members", {"id": "n8", "address": "h:1", "learner": 1}, 400),  # not a boolean
+        ("/admin/members/n9/promote", None, 409),  # n9 does not run
+        ("/admin/members/n8/promote", None, 404),  # not a member
         ("/admin/leader/transfer", {}, 400),
-        ("/admin/leader/transfer", {"to": "n9"}, 409),
-        ("/admin/leader/transfer", {"to": "n1"}, 200),
+        ("/admin/leader/transfer", {"to": "n9"}, 409),  # a learner
+        ("/admin/leader/transfer", {"to": "n1"}, 200),  # already the leader
     ):
         assert (await web.request("POST", path, body)).status == status, (path, body)
     assert 'neumann_members{role="learner"} 1.0' in (await web.request("GET", "/metrics")).body
+
     removed = await web.request("DELETE", "/admin/members/n9")
     assert (removed.status, removed.body["removed"]) == (200, ["n9"])
-    assert (await web.request("DELETE", "/admin/members/n1")).status == 409
+    assert (await web.request("DELETE", "/admin/members/n1")).status == 409, "n1 is the only voter"
 
 
 async def test_rejoin_refuses_an_empty_data_dir(web: Web) -> None:
@@ -299,69 +343,77 @@ async def test_each_post_takes_its_time_limit(web: Web) -> None:
         ("POST", "/admin/reload", {}),
         ("POST", "/admin/rejoin", {}),
     ):
+        # Zero is invalid, both in the query and in the body. The error shows that the route knows the name.
         for target, given in ((f"{path}?timeout_s=0", body), (path, body | {"timeout_s": 0})):
             refused = await web.request(method, target, given)
-            assert refused.status == 400 and "timeout_s" in refused.body["error"], path
+            assert refused.status == 400, path
+            assert "timeout_s" in refused.body["error"], path
             assert "unknown" not in refused.body["error"], path
+
+    # A valid limit is accepted.
     added = await web.request("POST", "/admin/members?timeout_s=5", {"id": "n9", "address": "127.0.0.1:9"})
     removed = await web.request("DELETE", "/admin/members/n9?timeout_s=5")
     assert added.status == removed.status == 200
 
 
 async def test_a_reload_continues_after_its_request_timed_out(node_config: Config) -> None:
-    """The file system with the configuration does not answer: 504 when the time is over. The configuration is
-    taken later."""
+    """If reading the configuration hangs, the request times out with 504, and the reload completes later."""
     released = threading.Event()
-    taken: list[Config] = []
+    applied: list[Config] = []
 
-    class Settings:
+    class HangingSettings:
         def read(self) -> Config:
             released.wait(10)
             return replace(node_config, log=LogConfig(level="debug"))
 
         def begin_log(self, config: Config) -> None:
-            taken.append(config)
+            applied.append(config)
 
     node = await Node.start(node_config, real_env(), bootstrap=True)
-    server = await admin.serve(node, node_config, Reload(node, node_config, Settings()))
+    server = await admin.serve(node, node_config, Reload(node, node_config, HangingSettings()))
     try:
         async with aiohttp.ClientSession() as session:
             client = Web(session, f"http://{node_config.node.admin_listen}", node)
             late = await client.request("POST", "/admin/reload?timeout_s=0.05")
             assert (late.status, late.body["code"]) == (504, "outcome_unknown")
-            assert not taken
+            assert not applied
+
             released.set()
             async with asyncio.timeout(10):
-                while not taken:
+                while not applied:
                     await asyncio.sleep(0.01)
     finally:
         released.set()
         await server.close()
         await node.stop()
-    assert taken[0].log.level == "debug"
+    assert applied[0].log.level == "debug"
 
 
 async def test_a_scrub_reports_its_progress(web: Web) -> None:
     await web.request("PUT", "/kv/t/k", 1)
     await web.request("POST", "/admin/snapshot")
-    begun = await web.request("POST", "/admin/verify")
-    assert begun.status == 202
-    assert begun.body["running"]
+
+    accepted = await web.request("POST", "/admin/verify")
+    assert accepted.status == 202
+    assert accepted.body["running"]
+
     async with asyncio.timeout(10):
-        while (now := (await web.request("GET", "/admin/verify")).body)["running"]:
+        while (progress := (await web.request("GET", "/admin/verify")).body)["running"]:
             await asyncio.sleep(0.01)
-    assert now["files"] > 0
-    assert now["damaged"] == 0
-    assert now["last_success"]
+
+    assert progress["files"] > 0
+    assert progress["damaged"] == 0
+    assert progress["last_success"]
 
 
 async def test_restore_points_are_listed_from_the_log(node_config: Config) -> None:
-    """The list has restore points from before this start too."""
+    """The node restarts between the two restore points, and lists both."""
     for name in ("first", "second"):
         async with serving(node_config) as web:
             created = await web.request("POST", "/admin/restore-points?wait=false", {"name": name})
             assert created.status == 200
             listed = (await web.request("GET", "/admin/restore-points")).body
+
     assert [point["name"] for point in listed["restore_points"]] == ["first", "second"]
     assert listed["restore_points"][1]["index"] == created.body["index"]
     assert listed["first_index"] == 1

@@ -1,4 +1,8 @@
-"""A batch that is too large is reported in the caller's operations, without the rows that record expiry."""
+"""The error for an oversized batch counts the caller's operations, and the expiring ones separately.
+
+An expiring put writes a second row that records its expiry, which also counts toward the limit. The limit is
+10 rows, both here and in the node behind `web` (see conftest.py).
+"""
 
 import pytest
 
@@ -7,7 +11,10 @@ from neumann.errors import TooLarge
 
 pytestmark = pytest.mark.integration
 
-SIZES = pytest.mark.parametrize(("operations", "expiring"), [(11, 0), (7, 4)])
+SIZES = pytest.mark.parametrize(
+    ("operations", "expiring"),
+    [pytest.param(11, 0, id="too many puts"), pytest.param(7, 4, id="too many with their expiry rows")],
+)
 
 
 @SIZES
@@ -15,7 +22,9 @@ async def test_over_http(web, operations, expiring):
     puts = [{"table": "t", "key": str(n), "value": n} for n in range(operations)]
     for put in puts[:expiring]:
         put["expires_in"] = 60
+
     refused = await web.request("POST", "/kv", {"ops": [{"put": put} for put in puts]})
+
     assert refused.status == 413
     assert refused.body["detail"] == {"operations": operations, "expiring": expiring, "limit": 10}
 
@@ -23,7 +32,9 @@ async def test_over_http(web, operations, expiring):
 @SIZES
 async def test_in_python(tmp_path, operations, expiring):
     puts = [neumann.Put("t", str(n), n, expires_in=60 if n < expiring else None) for n in range(operations)]
+
     async with neumann.open(str(tmp_path / "data"), batch_rows_max=10) as db:
         with pytest.raises(TooLarge) as refused:
             await db.batch(puts)
+
     assert refused.value.detail == {"operations": operations, "expiring": expiring, "limit": 10}

@@ -1,4 +1,8 @@
-"""Every kind of connection accepts the same spellings of a host name in a certificate."""
+"""Every kind of connection accepts the same spellings of a host name in a certificate.
+
+Each `as_*` function verifies the node's certificate in the way of one part of the product, and raises if the
+name does not match.
+"""
 
 import asyncio
 import socket
@@ -27,6 +31,7 @@ GREETING = Cluster([]).greeting()
 
 
 def advertising(config, host, security):
+    """Return the configuration of a node that tells others to reach it at `host`."""
     _, port = split_address(config.node.listen)
     return replace(config, security=security, node=replace(config.node, advertise=f"{host}:{port}"))
 
@@ -69,7 +74,7 @@ async def as_config_check(config, tls):
     "new_loop", [asyncio.SelectorEventLoop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
 )
 @pytest.mark.parametrize(
-    ("certified", "is_accepted"),
+    ("certified_name", "is_accepted"),
     [
         ("db.shop.test", True),
         ("db.shop.test.", True),
@@ -78,13 +83,18 @@ async def as_config_check(config, tls):
         ("other.shop.test.", False),
     ],
 )
-def test_a_name_with_a_final_dot(tmp_path, node_config, monkeypatch, new_loop, certified, is_accepted):
+def test_a_name_with_a_final_dot(tmp_path, node_config, monkeypatch, new_loop, certified_name, is_accepted):
     """Bug: only a certificate with the dot was accepted."""
-    real = socket.getaddrinfo
-    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *rest, **how: real("127.0.0.1", *rest, **how))
+    # Every name resolves to this machine.
+    real_getaddrinfo = socket.getaddrinfo
+    monkeypatch.setattr(
+        socket, "getaddrinfo", lambda _, *rest, **how: real_getaddrinfo("127.0.0.1", *rest, **how)
+    )
+
+    # The certificate names `certified`, and callers connect to "db.shop.test." with a final dot.
     authority = Authority(tmp_path)
     authority.issue("root")
-    authority.issue("n1", "root", host=certified)
+    authority.issue("n1", "root", host=certified_name)
     security = authority.security()
     dotted = advertising(node_config, "db.shop.test.", security)
     refusals = (Unavailable, ConfigError, ssl.SSLCertVerificationError)

@@ -1,4 +1,8 @@
-"""Certificates as a company's authority issues them: intermediates, restricted usages, short lifetimes."""
+"""Certificates as a company's authority issues them: intermediates, restricted usages, short lifetimes.
+
+`pki.issue(name, by)` writes a certificate that the authority `by` has signed (see authority.py). Names that
+start with "n" are nodes, and the others are authorities.
+"""
 
 from __future__ import annotations
 
@@ -23,17 +27,23 @@ from neumann.errors import ConfigError, Unavailable
 from neumann.server.running import running
 from tests.server.authority import Authority
 
-UNFIT = [{"usages": [Usage.SERVER_AUTH]}, {"address": "127.0.0.9"}]
+# Options for a certificate that a node can load, but that its peers would reject.
+UNFIT = [
+    pytest.param({"usages": [Usage.SERVER_AUTH]}, id="not valid for a client"),
+    pytest.param({"address": "127.0.0.9"}, id="for another address"),
+]
 
 
 @pytest.fixture
 def pki(tmp_path):
+    """A certificate authority that has issued only its self-signed certificate "root"."""
     authority = Authority(tmp_path)
     authority.issue("root")
     return authority
 
 
 def with_peer(config, security, address="127.0.0.1:1"):
+    """Return the configuration of n1 with this [security] section and a peer n2 at `address`."""
     peers = {"n1": config.node.listen, "n2": address}
     return replace(config, security=security, node=replace(config.node, peers=peers))
 
@@ -41,9 +51,12 @@ def with_peer(config, security, address="127.0.0.1:1"):
 @pytest.mark.parametrize("unfit", UNFIT)
 def test_config_check_rejects_what_peers_would_reject(pki, node_config, unfit):
     pki.issue("n1", "root", **unfit)
+
     for mode in ("prefer", "require"):
         with pytest.raises(ConfigError):
             check_files(with_peer(node_config, pki.security(mode=mode)))
+
+    # The certificate passes in the mode "accept", and on a node without peers.
     check_files(with_peer(node_config, pki.security(mode="accept")))
     check_files(replace(node_config, security=pki.security()))
 
@@ -56,14 +69,16 @@ async def test_a_reload_rejects_what_peers_would_reject(pki, node_config, unfit)
     async with running(config, bootstrap=True, settings=settings) as server:
         await server.reload.run()
         before = server.reload.access.loaded
+
         pki.issue("n1", "root", **unfit)
         with pytest.raises(ConfigError):
             await server.reload.run()
+
         assert server.reload.access.loaded is before
 
 
 async def test_a_reload_names_renewed_certificates_and_the_stop_is_logged(pki, node_config, caplog):
-    async def changed():
+    async def reload_and_list_changes():
         return [change["key"] for change in (await server.reload.run())["changed"]]
 
     caplog.set_level("INFO", "neumann.server.running")
@@ -71,13 +86,17 @@ async def test_a_reload_names_renewed_certificates_and_the_stop_is_logged(pki, n
     config = with_peer(node_config, pki.security())
     settings = SimpleNamespace(read=lambda: config, begin_log=lambda config: None)
     async with running(config, bootstrap=True, settings=settings) as server:
+        # A renewed certificate is reported once.
         pki.issue("n1", "root")
-        assert await changed() == ["[security] tls_cert_file"]
-        assert await changed() == []
+        assert await reload_and_list_changes() == ["[security] tls_cert_file"]
+        assert await reload_and_list_changes() == []
+
+        # A new authority is reported together with an ordinary setting.
         pki.issue("root")
         pki.issue("n1", "root")
         config = replace(config, security=pki.security(), store=replace(config.store, disk_free_bytes_min=1))
-        assert {"[security] tls_ca_file", "[store] disk_free_bytes_min"} < {*await changed()}
+        assert {"[security] tls_ca_file", "[store] disk_free_bytes_min"} < {*await reload_and_list_changes()}
+
         caplog.clear()
     assert caplog.records[-1].name == "neumann.server.running"
 
@@ -89,22 +108,27 @@ async def test_a_start_warns_and_health_shows_the_failed_handshake(
     pki.issue("n1", "root")
     pki.issue("n2", "root", **unfit)
     listen, admin_listen = (f"127.0.0.1:{port}" for port in free_ports(2))
-    first = with_peer(node_config, pki.security(), listen)
-    own = {"id": "n2", "data_dir": f"{pki.directory}/n2", "listen": listen, "advertise": listen}
-    second = replace(
-        first, security=pki.security("n2"), node=replace(first.node, admin_listen=admin_listen, **own)
+    n1_config = with_peer(node_config, pki.security(), listen)
+    n2_settings = {"id": "n2", "data_dir": f"{pki.directory}/n2", "listen": listen, "advertise": listen}
+    n2_config = replace(
+        n1_config,
+        security=pki.security("n2"),
+        node=replace(n1_config.node, admin_listen=admin_listen, **n2_settings),
     )
-    context = client_context(first.security.tls_ca_file)
+    context = client_context(n1_config.security.tls_ca_file)
+
     async with AsyncExitStack() as stack, asyncio.timeout(30):
-        for config in (first, second):
+        for config in (n1_config, n2_config):
             await stack.enter_async_context(running(config, bootstrap=True))
         assert "peers would reject" in caplog.text
+
+        # Poll n1's health until it reports a failed handshake with n2.
         session = await stack.enter_async_context(aiohttp.ClientSession())
         health = {}
         while "tls_errors" not in health:
-            health = await (
-                await session.get(f"https://{first.node.admin_listen}/health", ssl=context)
-            ).json()
+            response = await session.get(f"https://{n1_config.node.admin_listen}/health", ssl=context)
+            health = await response.json()
+
     assert health["tls_errors"][0] in caplog.text
     assert health["serving"] or health["error"].count(health["tls_errors"][0]) == 1
 
@@ -112,10 +136,15 @@ async def test_a_start_warns_and_health_shows_the_failed_handshake(
 async def test_an_intermediate_authority_is_enough_to_trust(pki, node_config):
     pki.issue("mid", "root")
     pki.issue("n1", "mid")
-    own = pki.security(trusted="mid")
-    files = {"ca_file": own.tls_ca_file, "cert_file": own.tls_cert_file, "key_file": own.tls_key_file}
+    security = pki.security(trusted="mid")
+    files = {
+        "ca_file": security.tls_ca_file,
+        "cert_file": security.tls_cert_file,
+        "key_file": security.tls_key_file,
+    }
+
     async with (
-        running(replace(node_config, security=own), bootstrap=True),
+        running(replace(node_config, security=security), bootstrap=True),
         neumann.connect(node_config.node.listen, **files) as db,
     ):
         assert await db.put("t", "k", 1)
@@ -124,36 +153,42 @@ async def test_an_intermediate_authority_is_enough_to_trust(pki, node_config):
 @pytest.mark.parametrize(
     ("days", "chain", "trusted"),
     [
-        ((3, 50, 50), ["mid"], ["root"]),
-        ((50, 3, 50), ["mid"], ["root"]),
-        ((50, 50, 3), ["mid"], ["root"]),
-        ((50, 3, 50), [], ["mid"]),
-        ((3, 50, 50), [], ["mid", "root"]),
-        ((3, 50, 50), ["mid"], ["root'", "root"]),  # a successor with the same name does not help this node
-        ((50, 50, 3), ["mid"], ["other", "root"]),  # an unrelated authority does not matter
+        pytest.param((3, 50, 50), ["mid"], ["root"], id="the root expires first"),
+        pytest.param((50, 3, 50), ["mid"], ["root"], id="the intermediate expires first"),
+        pytest.param((50, 50, 3), ["mid"], ["root"], id="the node expires first"),
+        pytest.param((50, 3, 50), [], ["mid"], id="only the intermediate is trusted"),
+        pytest.param((3, 50, 50), [], ["mid", "root"], id="both authorities are trusted"),
+        pytest.param((3, 50, 50), ["mid"], ["root'", "root"], id="a successor of the root does not help"),
+        pytest.param((50, 50, 3), ["mid"], ["other", "root"], id="an unrelated authority does not matter"),
     ],
 )
 def test_the_expiry_is_that_of_the_whole_chain(pki, days, chain, trusted):
-    for name, by, left in zip(("root", "mid", "n1"), (None, "root", "mid"), days, strict=True):
-        pki.issue(name, by, left)
-    pki.issue("root'", days=900)
+    root_days, mid_days, node_days = days
+    pki.issue("root", days=root_days)
+    pki.issue("mid", "root", days=mid_days)
+    pki.issue("n1", "mid", days=node_days)
+    pki.issue("root'", days=900)  # a successor with the same subject as "root"
     pki.issue("other", days=1)
     pki.join("n1", "n1", *chain)
     pki.join("trusted", *trusted)
+
     expires_s = load_certificates(pki.security(trusted="trusted"), "n1").expires_s
+
     assert round((expires_s - datetime.now(UTC).timestamp()) / 86_400) == 3
 
 
 async def test_the_error_for_an_expired_certificate_names_sighup(pki):
-    """neumann-admin reload cannot connect then."""
+    """`neumann-admin reload` cannot connect to such a node, so the remedy must name the signal."""
     pki.issue("n1", "root", days=-1)
-    own, context = pki.security(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(own.tls_cert_file, own.tls_key_file)
+    security, context = pki.security(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(security.tls_cert_file, security.tls_key_file)
+
     async with await asyncio.start_server(lambda *_: None, "127.0.0.1", 0, ssl=context) as server:
         url = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        node = Endpoint(url, context=client_context(own.tls_ca_file), timeout_s=20)
+        node = Endpoint(url, context=client_context(security.tls_ca_file), timeout_s=20)
         with pytest.raises(Unavailable) as refused:
             await asyncio.to_thread(node.post, "/admin/reload")
+
     assert "SIGHUP" in refused.value.remedy
 
 

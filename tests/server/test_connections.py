@@ -1,4 +1,8 @@
-"""Many clients, slow clients and silent ones: each other client is still served."""
+"""Many clients, slow clients and silent ones do not keep a node from serving the others.
+
+`serving` runs a real node in this process, and yields an HTTP client of it (see conftest.py). The misbehaving
+clients are raw sockets from the fixture `connect`.
+"""
 
 from __future__ import annotations
 
@@ -16,19 +20,20 @@ from neumann.server import connections, request, rpc
 from tests.server.conftest import serving
 
 _Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-
-
-def few(config: Config) -> Config:
-    """Only three connections."""
-    return replace(config, limits=replace(config.limits, connections_max=3))
-
-
 Connect = Callable[[str, bytes], Awaitable[_Stream]]
+
+MIB = 1 << 20
+# The server replies "100 Continue" to this head, and then waits for a body of three bytes.
+PUT_WITHOUT_ITS_BODY = b"PUT /kv/t/k HTTP/1.1\r\nHost: n\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n"
+
+
+def with_three_connections(config: Config) -> Config:
+    return replace(config, limits=replace(config.limits, connections_max=3))
 
 
 @pytest.fixture
 async def connect() -> AsyncIterator[Connect]:
-    """Opens connections that send these bytes. They are closed at the end."""
+    """A function that connects to an address and sends some bytes. Its connections close after the test."""
     writers: list[asyncio.StreamWriter] = []
 
     async def connect(address: str, sent: bytes) -> _Stream:
@@ -45,29 +50,37 @@ async def connect() -> AsyncIterator[Connect]:
 
 async def test_silent_connections_end_for_new_ones(node_config: Config, connect: Connect) -> None:
     """Bug: 1,000 idle connections took every descriptor of the node, and it ended at its next file."""
-    async with serving(few(node_config)) as client, aiohttp.ClientSession() as newcomer:
+    async with serving(with_three_connections(node_config)) as client, aiohttp.ClientSession() as newcomer:
         silent = [await connect(client.url, b"GET /health HTTP") for _ in range(10)]
+
         assert (await client.request("GET", "/health")).status == 200
         async with newcomer.get(f"{client.url}/health") as response:
             assert response.status == 200
+
+        # The server has closed the oldest silent connections to make room.
         async with asyncio.timeout(10):
             for reader, _ in silent[:8]:
                 assert await reader.read() == b""
 
 
 async def test_a_connection_with_a_request_stays(node_config: Config, connect: Connect) -> None:
-    async with serving(few(node_config)) as client:
-        head = b"PUT /kv/t/k HTTP/1.1\r\nHost: n\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n"
+    async with serving(with_three_connections(node_config)) as client:
         slow = []
         async with asyncio.timeout(10):
+            # Three unfinished requests take all connections.
             for _ in range(3):
-                slow.append(await connect(client.url, head))
-                assert b" 100 " in await slow[-1][0].readline()
+                reader, writer = await connect(client.url, PUT_WITHOUT_ITS_BODY)
+                assert b" 100 " in await reader.readline()
+                slow.append((reader, writer))
+
+            # A fourth client is refused.
             reader, _ = await connect(client.url, b"")
             refused = await reader.read()
             assert b" 503 " in refused
             assert b'"code": "unavailable"' in refused
             assert b"Retry-After: 1" in refused
+
+            # The three requests still complete.
             for reader, writer in slow:
                 writer.write(b"123")
                 assert await reader.readline() == b"\r\n"
@@ -81,8 +94,11 @@ async def test_headers_and_bodies_have_a_time_limit(
     monkeypatch.setattr(connections, "IDLE_S", 0.1)
     monkeypatch.setattr(request, "BODY_S", 0.1)
     async with serving(node_config) as client, asyncio.timeout(20):
+        # The headers never end, so the server closes the connection.
         reader, _ = await connect(client.url, b"GET /health HTTP/1.1\r\nHost")
         assert await reader.read() == b""
+
+        # Only one of three bytes of the body arrives, so the server reports an error.
         reader, _ = await connect(
             client.url, b"PUT /kv/t/k HTTP/1.1\r\nHost: n\r\nContent-Length: 3\r\n\r\n1"
         )
@@ -94,11 +110,12 @@ async def test_a_client_that_leaves_during_its_body_is_not_a_server_error(
 ) -> None:
     """Bug: it was logged with a traceback, and counted as status 500."""
     async with serving(node_config) as client, asyncio.timeout(20):
-        head = b"PUT /kv/t/k HTTP/1.1\r\nHost: n\r\nExpect: 100-continue\r\nContent-Length: 3\r\n\r\n"
-        reader, writer = await connect(client.url, head)
+        reader, writer = await connect(client.url, PUT_WITHOUT_ITS_BODY)
         await reader.readuntil(b"Continue")
         await client.request("GET", "/health")  # by now the node waits for the body
         writer.close()
+
+        # Wait until the metrics have counted the request.
         codes: list[str] = []
         while not codes:
             metrics = (await client.request("GET", "/metrics")).body
@@ -112,25 +129,34 @@ async def test_a_silent_rpc_connection_ends(
     monkeypatch.setattr(rpc, "_SILENT_S", 0.1)
     async with serving(node_config) as client:
         server = await rpc.serve(client.node, node_config.node.listen)
-        reader, _ = await connect(node_config.node.listen, b"\x94")  # the begin of a request
+        reader, _ = await connect(node_config.node.listen, b"\x94")  # the first byte of a request
         async with asyncio.timeout(10):
             assert await reader.read() == b""
         await server.close()
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(("length", "is_read"), [(32 << 20, True), (1 << 30, False)])
+@pytest.mark.parametrize(
+    ("length", "is_read"),
+    [
+        pytest.param(32 * MIB, True, id="32 MiB is drained"),
+        pytest.param(1024 * MIB, False, id="1 GiB is not"),
+    ],
+)
 async def test_the_rest_of_a_huge_body_is_not_read(
     node_config: Config, connect: Connect, length: int, is_read: bool
 ) -> None:
     """Bug: a refused body of 1 GB was read to its end, and each other client waited ten times as long."""
     async with serving(node_config) as client, asyncio.timeout(30):
+        # The first 17 MiB exceed the limit of a body.
         head = f"PUT /kv/t/k HTTP/1.1\r\nHost: n\r\nContent-Length: {length}\r\n\r\n"
-        reader, writer = await connect(client.url, head.encode() + bytes(17 << 20))
+        reader, writer = await connect(client.url, head.encode() + bytes(17 * MIB))
         assert b" 413 " in await reader.readline()
-        writer.write(bytes(min(length, 80 << 20) - (17 << 20)))
+
+        # Send more. It leaves the client's buffer only if the server still reads.
+        writer.write(bytes(min(length, 80 * MIB) - (17 * MIB)))
         with contextlib.suppress(TimeoutError, ConnectionError):
             async with asyncio.timeout(None if is_read else 0.2):
                 await writer.drain()
-        assert (writer.transport.get_write_buffer_size() < 1 << 20) == is_read
+        assert (writer.transport.get_write_buffer_size() < MIB) == is_read
         writer.transport.abort()

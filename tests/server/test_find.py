@@ -1,4 +1,8 @@
-"""POST /find and POST /count, against a real node."""
+"""POST /find and POST /count, which select rows by their fields.
+
+`kinds` says how to compare a field, for example a text as a decimal number. A page of results ends with a
+`cursor`, which requests the next page. `web` is an HTTP client of a real node (see conftest.py).
+"""
 
 import pytest
 
@@ -12,10 +16,12 @@ async def test_pages_kinds_and_counts(web: Web) -> None:
         await web.request("PUT", f"/kv/orders/{key}", {"paid": True, "price": price})
     kinds = {"kinds": {"price": "decimal"}}
     query = {"where": {"paid": True}, "order_by": "price", "limit": 2, **kinds}
+
     first = (await web.request("POST", "/find/orders", query)).body
     second = (await web.request("POST", "/find/orders", {**query, "cursor": first["cursor"]})).body
     assert [row["key"] for row in first["rows"] + second["rows"]] == ["b", "c", "a"]
     assert second["cursor"] is None
+
     counted = await web.request("POST", "/count/orders", {"where": {"price": 9.5}, **kinds})
     assert counted.body == {"count": 2}
     assert (await web.request("POST", "/count/orders", {})).body == {"count": 3}
@@ -23,14 +29,14 @@ async def test_pages_kinds_and_counts(web: Web) -> None:
 
 async def test_invalid_requests(web: Web) -> None:
     bodies: list[object] = [
-        {"where": []},
+        {"where": []},  # not an object
         {"where": {"a": {}}},
-        {"where": {"a": "x"}, "kinds": {"a": "decimal"}},
-        {"order_by": "a", "kinds": {"a": "money"}},
+        {"where": {"a": "x"}, "kinds": {"a": "decimal"}},  # not a decimal
+        {"order_by": "a", "kinds": {"a": "money"}},  # unknown kind
         {"order_by": "a", "kinds": {"a": []}},
-        {"cursor": "no"},
+        {"cursor": "no"},  # not hexadecimal
         {"cursor": "00ff"},
-        {"start": 1},
+        {"start": 1},  # a bound without order_by
     ]
     for body in bodies:
         assert (await web.request("POST", "/find/orders", body)).status == 400, body
@@ -41,32 +47,43 @@ async def test_a_cursor_belongs_to_its_query(web: Web) -> None:
         await web.request("PUT", f"/kv/orders/{key}", {"paid": True, "at": 1})
     query = {"where": {"paid": True}, "order_by": "at", "limit": 1}
     query["cursor"] = (await web.request("POST", "/find/orders", query)).body["cursor"]
+
+    # It is refused for another table, filter or order.
     assert (await web.request("POST", "/find/others", query)).status == 400
     for change in ({"where": {"paid": False}}, {"order_by": "paid"}):
         assert (await web.request("POST", "/find/orders", {**query, **change})).status == 400
 
-    released = make_query("orders", {"paid": True}, order_by="at").position(
-        "b", pack_value({"paid": True, "at": 1})
-    )
-    page = await web.request("POST", "/find/orders", {**query, "cursor": released.hex()})
+    # The cursor of an earlier release is only a position, here that of row "b". It is still accepted.
+    row_b = pack_value({"paid": True, "at": 1})
+    old_cursor = make_query("orders", {"paid": True}, order_by="at").position("b", row_b)
+    page = await web.request("POST", "/find/orders", {**query, "cursor": old_cursor.hex()})
     assert [row["key"] for row in page.body["rows"]] == ["c"]
 
 
 async def test_a_cursor_is_also_a_position_as_release_0_5_reads_it(web: Web) -> None:
     for key in "abc":
         await web.request("PUT", f"/kv/orders/{key}", {"at": 1})
-    for reverse, rest in (False, "bc"), (True, "ab"):
+
+    for reverse, remaining_keys in (False, "bc"), (True, "ab"):
         body = {"order_by": "at", "reverse": reverse, "limit": 1}
         cursor = (await web.request("POST", "/find/orders", body)).body["cursor"]
+
+        # Read as a plain position, the cursor selects the rows after the first page.
         query = make_query("orders", {}, order_by="at", reverse=reverse).after(bytes.fromhex(cursor))
-        assert [key for key in "abc" if query.matches(key, pack_value({"at": 1}))] == list(rest)
+        assert [key for key in "abc" if query.matches(key, pack_value({"at": 1}))] == list(remaining_keys)
+
+        # A truncated cursor is refused.
         assert (await web.request("POST", "/find/orders", {**body, "cursor": cursor[:-2]})).status == 400
 
 
 @pytest.mark.integration
 async def test_mistakes_are_refused(web: Web) -> None:
     await web.request("PUT", "/kv/orders/a", {"at": "2026-01-02T12:00:00Z"})
-    naive = {"order_by": "at", "stop": "2027-01-01T00:00:00", "kinds": {"at": "datetime"}}
-    for body in (naive, {"order_by": "-at"}, {"where": dict.fromkeys(map(str, range(50_000)), 1)}):
+    time_without_zone = {"order_by": "at", "stop": "2027-01-01T00:00:00", "kinds": {"at": "datetime"}}
+    minus_for_descending = {"order_by": "-at"}
+    too_many_fields = {"where": dict.fromkeys(map(str, range(50_000)), 1)}
+    operator_in_name = {"where": {"at__gt": 1}}
+
+    for body in (time_without_zone, minus_for_descending, too_many_fields):
         assert (await web.request("POST", "/find/orders", body)).status == 400
-    assert (await web.request("POST", "/count/orders", {"where": {"at__gt": 1}})).status == 400
+    assert (await web.request("POST", "/count/orders", operator_in_name)).status == 400

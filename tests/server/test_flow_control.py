@@ -1,4 +1,8 @@
-"""A client that reads slowly gets all of its large responses, and the node buffers only a few of them."""
+"""An RPC client that reads slowly gets all of its large responses, and the node buffers only a few.
+
+Most tests send many reads of a 1 MB row without reading the responses, until the node's send buffer is full.
+The node then postpones the remaining reads, and serves them as the client catches up.
+"""
 
 import asyncio
 import gc
@@ -21,8 +25,10 @@ from tests.support.polling import until
 pytestmark = pytest.mark.integration
 
 VALUE = "x" * 1_000_000
-COUNT = 90
+REQUEST_COUNT = 90  # Their responses together are far more than the node may buffer.
 BUFFERED_BYTES_MAX = 16_000_000
+
+# Each is a (method, params) whose response has about 1 MB. The last parameter of "get" is `stale`.
 GET = ("get", ("t", "a", False))
 READS = {
     "get": GET,
@@ -36,6 +42,7 @@ READS = {
 
 @pytest.fixture
 async def server(tmp_path):
+    """A single node without a cache, whose row "a" has 1 MB. No error may reach the event loop."""
     config = config_of(tmp_path)
     running = await start(replace(config, store=replace(config.store, cache_bytes_max=0)))
     try:
@@ -50,82 +57,95 @@ async def server(tmp_path):
 
 @asynccontextmanager
 async def congested(server, request):
-    """Both ends of a connection whose client has sent many requests, and has read no response."""
+    """Send many requests and read nothing. Yield the client's and the server's end of the connection."""
     wire = Wire(*await asyncio.open_connection(*split_address(server.node.config.node.listen)))
     try:
-        wire.send(*((rpc.REQUEST, call_id, *request) for call_id in range(COUNT)))
+        wire.send(*((rpc.REQUEST, call_id, *request) for call_id in range(REQUEST_COUNT)))
         connections = server.server.connections
-        await until(lambda: any(one.is_full for one in connections), "the send buffer is full")
-        yield wire, next(one for one in connections if one.is_full)
+        await until(lambda: any(connection.is_full for connection in connections), "the send buffer is full")
+        yield wire, next(connection for connection in connections if connection.is_full)
     finally:
         await wire.close()
 
 
-async def check_responses(server, request):
+async def assert_all_responses_arrive(server, request):
+    """Congest a connection, and assert that every response arrives while the send buffer stays bounded."""
     async with congested(server, request) as (wire, connection):
-        pending = set(range(COUNT))
+        pending = set(range(REQUEST_COUNT))
         while pending:
             assert connection._transport.get_write_buffer_size() < BUFFERED_BYTES_MAX
             _, call_id, error, result = await wire.response()
             assert error is None
             assert len(rpc.pack(result)) > len(VALUE)
             pending.remove(call_id)
+
+        # The connection still works.
         assert await wire.request("get", ("t", "absent", False)) == (None, None)
 
 
 @pytest.mark.parametrize("read", READS)
 async def test_large_responses_arrive(server, read):
-    await check_responses(server, READS[read])
+    await assert_all_responses_arrive(server, READS[read])
 
 
 async def test_large_rows_arrive_from_the_disk(server):
     await server.node.snapshot()
     await until(lambda: server.node.replica.store.peek(command.row_key("t", "a")) is COLD, "it is on disk")
-    await check_responses(server, GET)
+
+    await assert_all_responses_arrive(server, GET)
 
 
 async def test_a_row_from_the_disk_is_freed_without_the_garbage_collector(server):
     row = command.row_key("t", "a")
     await server.node.snapshot()
     await until(lambda: server.node.replica.store.peek(row) is COLD, "it is on disk")
+
     sink = FutureSink()
-    result = weakref.ref(sink.future)
+    weak_result = weakref.ref(sink.future)
+
     gc.disable()
     try:
         server.node.submit_gets(sink, (0,), (row,), stale=True)
         del sink
-        await server.node.get("t", "a")  # an I/O thread keeps its last work
-        await until(lambda: result() is None, "the row is freed")
+        await server.node.get("t", "a")  # An I/O thread refers to its last job, so give it another.
+        await until(lambda: weak_result() is None, "the row is freed")
     finally:
         gc.enable()
 
 
 async def test_large_rows_arrive_from_a_follower(tmp_path):
     async with cluster(tmp_path) as servers:
-        follower = next(one for one in servers if not leads(one.node))
+        follower = next(member for member in servers if not leads(member.node))
         await follower.node.write(put("a", VALUE))
-        await check_responses(follower, GET)
+        await assert_all_responses_arrive(follower, GET)
 
 
 async def test_postponed_stale_gets_need_no_quorum_round(server):
-    await check_responses(server, READS["stale get"])
-    assert sum(server.node.replica.metrics.stale_get_seconds.buckets) == COUNT
+    await assert_all_responses_arrive(server, READS["stale get"])
+    assert sum(server.node.replica.metrics.stale_get_seconds.buckets) == REQUEST_COUNT
 
 
 async def test_writes_continue_and_a_disconnect_leaves_nothing(server):
     replica = server.node.replica
     async with congested(server, GET) as (wire, connection):
-        wire.send((rpc.REQUEST, COUNT, "write", (put("b"),)))
+        wire.send((rpc.REQUEST, REQUEST_COUNT, "write", (put("b"),)))
         await until(lambda: replica.store.get(command.row_key("t", "b")) is not None, "the row is written")
         assert replica.reader._waiting_bytes == 0
+
+    # After the disconnect, the task that resubmits the postponed linearizable gets ends.
     await until(connection._flow._resubmitting[False].done, "its gets are dropped")
 
 
 async def test_requests_wait_in_the_socket_while_the_backlog_is_large(server):
-    total = COUNT + flow_control._BACKLOG_BYTES_MAX // flow_control._GET_BYTES * 3 // 2
+    # The postponed gets need one and a half times the memory that the backlog may take.
+    total = REQUEST_COUNT + flow_control._BACKLOG_BYTES_MAX // flow_control._GET_BYTES * 3 // 2
     async with congested(server, GET) as (wire, connection):
-        wire.send(*((rpc.REQUEST, call_id, "get", ("t", "b", False)) for call_id in range(COUNT, total)))
+        wire.send(
+            *((rpc.REQUEST, call_id, "get", ("t", "b", False)) for call_id in range(REQUEST_COUNT, total))
+        )
         await until(lambda: not connection._transport.is_reading(), "the node stops reading")
+
+        # Once the client reads, every request is answered.
         pending = set(range(total))
         while pending:
             _, call_id, error, _ = await wire.response()

@@ -1,4 +1,9 @@
-"""A watch continues exactly where a read ended, and covers the same rows."""
+"""A watch continues exactly where a read ended, and covers the same rows.
+
+A client reads rows, takes the log index from the header X-Neumann-Index, and watches with `since` that index.
+If the index were newer than the rows, it would miss a change. `web` is an HTTP client of a real node (see
+conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -20,23 +25,27 @@ async def test_the_index_is_not_newer_than_the_rows(node_config, monkeypatch, pa
     async with serving(replace(node_config, store=replace(node_config.store, cache_bytes_max=0))) as web:
         before = (await web.request("PUT", "/kv/t/k", 1)).body["revision"]
         await web.request("POST", "/admin/snapshot")
-        loop, revisions = asyncio.get_running_loop(), []
+
+        # Find the method of the store that this path reads with.
         store = web.node.replica.store
         view = type(store.view())
         owner, name = {"/kv": (view, "tables"), "/kv/t": (view, "scan")}.get(path, (type(store), "get_some"))
         read = getattr(owner, name)
+        loop = asyncio.get_running_loop()
+        later_revisions = []
 
         def read_and_then_write(*arguments, **options):
             rows = read(*arguments, **options)  # On the event loop, this raises because it needs the disk.
             monkeypatch.undo()
             ops = [{"put": {"table": table, "key": "k", "value": 2}} for table in "tu"]
             writing = asyncio.run_coroutine_threadsafe(web.request("POST", "/kv", {"ops": ops}), loop)
-            revisions.append(writing.result(30).body["revision"])
+            later_revisions.append(writing.result(30).body["revision"])
             return rows
 
         monkeypatch.setattr(owner, name, read_and_then_write)
         response = await web.request("GET", f"{path}?stale={stale}")
-        assert before <= int(response.headers["x-neumann-index"]) < revisions[0]
+
+        assert before <= int(response.headers["x-neumann-index"]) < later_revisions[0]
 
 
 @pytest.mark.parametrize("bounds", ["start=b", "stop=c", "start=b&stop=c", "prefix=b&start=ba", "start=x"])
@@ -45,13 +54,18 @@ async def test_a_watch_selects_the_rows_that_a_list_does(web, bounds):
     batch = {"ops": [{"put": {"table": "t", "key": key, "value": 1}} for key in ("a", "b", "bb", "c", "d")]}
     earlier = (await web.request("POST", "/kv", batch)).body["revision"]
     listed = [row["key"] for row in (await web.request("GET", f"/kv/t?{bounds}")).body["rows"]]
+
+    # The watch starts before the batch, and then sees the same batch a second time.
     url = f"{web.url}/kv/t?watch=true&since={earlier - 1}&{bounds}"
     async with asyncio.timeout(30), web.session.get(url) as response:
         later = (await web.request("POST", "/kv", batch)).body["revision"]
         text = b""
         while b"id: %d\n" % later not in text:
             text += await response.content.readuntil(b"\n\n")
-    events = [json.loads(line[5:]) for line in text.splitlines() if line.startswith(b"data:")]
+
+    events = [
+        json.loads(line.removeprefix(b"data:")) for line in text.splitlines() if line.startswith(b"data:")
+    ]
     assert [event["key"] for event in events] == listed * 2
 
 
@@ -68,8 +82,10 @@ async def test_a_watch_from_the_index_of_a_404_sees_the_row_appear(web, monkeypa
         return row
 
     monkeypatch.setattr(web.node, "get", get_and_then_write)
+
     missing = await web.request("GET", f"/kv/t/k?stale={stale}")
     assert (missing.status, missing.body["code"]) == (404, "not_found")
+
     url = f"{web.url}/kv/t?watch=true&since={missing.headers['x-neumann-index']}"
     async with asyncio.timeout(30), web.session.get(url) as response:
         await response.content.readuntil(b"data: ")

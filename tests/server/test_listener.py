@@ -1,4 +1,8 @@
-"""A port bounds the connections that have not said yet whether they speak TLS."""
+"""The listener, which accepts connections and detects from their first byte whether they use TLS.
+
+Until then a connection holds one of a limited number of handshake slots. These tests use real sockets, but no
+node.
+"""
 
 import asyncio
 import gc
@@ -16,25 +20,35 @@ from neumann.server import listener as listen
 
 pytestmark = pytest.mark.integration
 
+CONNECTIONS_MAX = 400
+HANDSHAKE_SLOTS = CONNECTIONS_MAX // 8  # as the listener derives them
+
 
 async def test_each_silent_connection_beyond_the_bound_ends_another(free_ports):
     """Bug: all that came at once ended the same one, so they could take every descriptor of the node."""
-    tls, [port] = Tls(), free_ports(1)
+    surplus = 100
+    [port] = free_ports(1)
+    tls = Tls()
     tls.use(Certificates(mode="accept"))
-    with closing(listen.Listener(asyncio.Protocol, tls, 400)) as listener, ExitStack() as stack:
+    with closing(listen.Listener(asyncio.Protocol, tls, CONNECTIONS_MAX)) as listener, ExitStack() as stack:
         await listener.open(f"127.0.0.1:{port}")
+
+        # A silent connection becomes readable only when the listener closes it.
         ended = select.poll()
-        for number in range(400 // 8 + 100):
-            ended.register(stack.enter_context(socket.create_connection(("127.0.0.1", port))), select.POLLIN)
+        for number in range(HANDSHAKE_SLOTS + surplus):
+            silent = stack.enter_context(socket.create_connection(("127.0.0.1", port)))
+            ended.register(silent, select.POLLIN)
             if number % 50 == 0:
                 await asyncio.sleep(0.01)
+
+        # Exactly the surplus is closed, well before the handshakes time out.
         async with asyncio.timeout(listen._HANDSHAKE_TIMEOUT_S / 2):
-            while len(ended.poll(0)) != 100:
+            while len(ended.poll(0)) != surplus:
                 await asyncio.sleep(0.01)
 
 
 class Closer(asyncio.Protocol):
-    """Ends its connection at the first request."""
+    """A protocol that closes its connection at the first request. It is in `connected` while it is open."""
 
     def __init__(self, connected):
         self.connected = connected
@@ -70,14 +84,20 @@ def test_closing_at_any_step_of_a_new_connection_leaks_nothing(tmp_path, free_po
     errors = []
 
     async def close_after(steps):
+        """Close the listener this many turns of the event loop after a client starts.
+
+        Return whether the client was done by then.
+        """
         asyncio.get_running_loop().set_exception_handler(lambda _, error: errors.append((steps, error)))
-        [port], connected = free_ports(1), set()
-        with closing(listen.Listener(lambda: Closer(connected), tls, 400)) as listener:
+        [port] = free_ports(1)
+        connected = set()
+        with closing(listen.Listener(lambda: Closer(connected), tls, CONNECTIONS_MAX)) as listener:
             await listener.open(f"127.0.0.1:{port}")
             client = asyncio.create_task(visit(port, context))
             for _ in range(steps):
                 await asyncio.sleep(0)
             was_served = client.done()
+
         async with asyncio.timeout(20):
             await client
             # A TLS connection needs a round trip to close. uvloop may not report the end of a plain one.
@@ -87,9 +107,11 @@ def test_closing_at_any_step_of_a_new_connection_leaks_nothing(tmp_path, free_po
             await asyncio.sleep(0)
         return was_served
 
+    # Close one turn later each time, until the whole visit fits before it.
     steps = 0
     while not run(close_after(steps)):
         steps += 1
+
     gc.collect()  # an unclosed socket or transport warns, which fails the test
     assert steps > 3
     assert not errors

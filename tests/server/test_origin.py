@@ -1,4 +1,9 @@
-"""A page of another origin can't make a node do anything, and what a node returns is safe in a browser."""
+"""Cross-site request forgery: a page of another origin cannot make a node do anything.
+
+A browser names the origin of a request in the headers Origin and Sec-Fetch-Site, which these tests set by
+hand. They also check the security headers of responses. `web` is an HTTP client of a real node (see
+conftest.py).
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,7 @@ from tests.server.conftest import Planted, Reply, Web, serving
 pytestmark = pytest.mark.integration
 
 # What browsers send for a page of another origin. Over plain HTTP to another host they send only Origin.
-STRANGERS = (
+FOREIGN_PAGE_HEADERS = (
     {"Sec-Fetch-Site": "cross-site", "Origin": "http://stranger.example"},
     {"Sec-Fetch-Site": "same-site", "Origin": "http://127.0.0.1:1"},
     {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "no-cors"},
@@ -27,6 +32,7 @@ STRANGERS = (
 
 
 async def replies_of_all_routes(web: Web, headers: dict[str, str]) -> list[tuple[str, Reply]]:
+    """Call every route with these headers, each GET also as HEAD. Return ("METHOD path", reply) for each."""
     assert web.server is not None
     replies = []
     for route in web.server.routes.all:
@@ -40,21 +46,24 @@ async def replies_of_all_routes(web: Web, headers: dict[str, str]) -> list[tuple
 async def test_every_route_refuses_a_page_of_another_origin(
     node_config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """With the right token too, and a route that is added later."""
+    """This holds even with a valid token, and for a new route, for which `Planted` stands."""
     monkeypatch.setattr(admin, "Routes", lambda *owners: Routes(*owners, Planted()))
     with_token = replace(
         node_config, security=SecurityConfig(token_file=f"{node_config.node.data_dir}/../token")
     )
+
     for config in (node_config, with_token):
         async with serving(config) as web:
-            for headers in STRANGERS:
+            for headers in FOREIGN_PAGE_HEADERS:
                 sent = {**headers, "Authorization": "Bearer s3cret"}
                 for name, reply in await replies_of_all_routes(web, sent):
                     assert reply.status == 403, (name, headers)
                     assert name.startswith("HEAD") or reply.body["code"] == "forbidden"
-            right = {"Authorization": "Bearer s3cret"}
-            assert (await web.request("POST", "/planted", headers=right)).status == 200
-            assert (await web.request("GET", "/kv", headers=right)).body == {"tables": []}
+
+            # Without those headers the new route works, and the refused requests have written nothing.
+            valid_token = {"Authorization": "Bearer s3cret"}
+            assert (await web.request("POST", "/planted", headers=valid_token)).status == 200
+            assert (await web.request("GET", "/kv", headers=valid_token)).body == {"tables": []}
 
 
 async def test_a_link_may_open_a_page_and_nothing_else(web: Web) -> None:
@@ -64,36 +73,48 @@ async def test_a_link_may_open_a_page_and_nothing_else(web: Web) -> None:
 
 
 async def test_a_strangers_name_for_this_machine(node_config: Config, tmp_path: Path) -> None:
-    """DNS rebinding: the page is of the same origin then. A token is what it can't have."""
+    """With DNS rebinding, a hostile page has the node's own origin. But it cannot have the token."""
     port = node_config.node.admin_listen.partition(":")[2]
     advertised = replace(node_config.node, advertise="db1.internal:7878")
-    safe = dict.fromkeys(("db1.internal", "127.0.0.1", "[::1]", "LOCALHOST", "n1.localhost"), 200)
+    own_names = dict.fromkeys(("db1.internal", "127.0.0.1", "[::1]", "LOCALHOST", "n1.localhost"), 200)
+
+    # Without a token, a browser may use only the node's own names and those of its current peers.
     async with serving(replace(node_config, node=advertised)) as web:
-        await check_names(web, port, safe | {"stranger.example": 403, "127.0.0.1.stranger.example": 403})
+        await assert_status_by_host(
+            web, port, own_names | {"stranger.example": 403, "127.0.0.1.stranger.example": 403}
+        )
         for peers, status in (({"n2": "db2.internal:7878"}, 200), ({}, 403)):  # as a reload changes them
             web.node.config = replace(node_config, node=replace(advertised, peers=peers))
-            await check_names(web, port, {"db2.internal": status})
+            await assert_status_by_host(web, port, {"db2.internal": status})
+
+    # With a token, any name is accepted.
     with_token = replace(node_config, security=SecurityConfig(token_file=str(tmp_path / "token")))
     async with serving(with_token) as web:
-        await check_names(web, port, {"any.name.example": 200})
+        await assert_status_by_host(web, port, {"any.name.example": 200})
 
 
-async def check_names(web: Web, port: str, names: dict[str, int]) -> None:
+async def assert_status_by_host(web: Web, port: str, names: dict[str, int]) -> None:
+    """Write as a page of the same origin under each host name, and assert the expected status."""
     for name, status in names.items():
-        for own in ({"Origin": f"http://{name.lower()}:{port}"}, {"Sec-Fetch-Site": "same-origin"}):
-            headers = {"Host": f"{name}:{port}", "Authorization": "Bearer s3cret", **own}
+        for same_origin in ({"Origin": f"http://{name.lower()}:{port}"}, {"Sec-Fetch-Site": "same-origin"}):
+            headers = {"Host": f"{name}:{port}", "Authorization": "Bearer s3cret", **same_origin}
             assert (await web.request("PUT", "/kv/t/k", 1, headers=headers)).status == status, headers
 
 
-@pytest.mark.parametrize("browser", [{"Origin": "http://10.0.0.9:8080"}, {"Sec-Fetch-Site": "same-origin"}])
-async def test_a_refusal_behind_a_proxy_names_the_missing_setting(web: Web, browser: dict[str, str]) -> None:
+@pytest.mark.parametrize(
+    "browser_headers", [{"Origin": "http://10.0.0.9:8080"}, {"Sec-Fetch-Site": "same-origin"}]
+)
+async def test_a_refusal_behind_a_proxy_names_the_missing_setting(
+    web: Web, browser_headers: dict[str, str]
+) -> None:
     """By default, nginx sends the name of its upstream as Host."""
-    refused = await web.request("PUT", "/kv/t/k", 1, headers={"Host": "upstream", **browser})
+    refused = await web.request("PUT", "/kv/t/k", 1, headers={"Host": "upstream", **browser_headers})
     assert refused.status == 403
     assert "proxy_set_header Host $http_host" in refused.body["remedy"]
-    assert (
-        await web.request("PUT", "/kv/t/k", 1, headers={"Host": "10.0.0.9:8080", **browser})
-    ).status == 200
+
+    # With that setting, the proxy passes on the browser's Host.
+    accepted = await web.request("PUT", "/kv/t/k", 1, headers={"Host": "10.0.0.9:8080", **browser_headers})
+    assert accepted.status == 200
 
 
 async def test_programs_are_not_affected(web: Web) -> None:
@@ -108,10 +129,13 @@ async def test_every_response_is_safe_in_a_browser(web: Web) -> None:
     file = await web.request("GET", f"/admin/snapshots/{snapshot['id']}/files/manifest")
     nowhere = await web.request("GET", "/nowhere")
     replies = [*await replies_of_all_routes(web, {}), ("a file", file), ("nowhere", nowhere)]
-    assert {file.status, nowhere.status} == {200, 404}
+    assert file.status == 200
+    assert nowhere.status == 404
+
     for name, reply in replies:
         policy = reply.headers["content-security-policy"]
-        assert "default-src 'none'" in policy and "frame-ancestors 'none'" in policy, name
+        assert "default-src 'none'" in policy, name
+        assert "frame-ancestors 'none'" in policy, name
         assert reply.headers["x-content-type-options"] == "nosniff", name
         assert reply.headers["cache-control"] == "no-store", name
         assert reply.headers["x-neumann-node"] == "n1", name

@@ -1,4 +1,16 @@
-"""The web console in a real browser, on a real cluster."""
+"""The web console in a real browser, on real node processes.
+
+`browser` is a headless Chromium (see browser.py). `browser.wait(js)` polls a JavaScript expression until it
+is true, and fails otherwise, so each wait is also an assertion. In those expressions, a bare name is the
+element with that id:
+
+    verdict, reason   the cluster's state (SAFE, DEGRADED or DOWN) and its cause
+    reach             the sentence about how far a restore can reach
+    picture           the time axis with restorable windows, gaps, backups and restore points
+    command, how      the restore command for the chosen target, and the box around it
+    obstacle          why the chosen target cannot be restored
+    done              the outcome of the last click on a button
+"""
 
 from __future__ import annotations
 
@@ -28,10 +40,13 @@ from tests.support.ports import free_ports
 pytestmark = pytest.mark.integration
 
 TOKEN = "s3cret"
+ENTER = "\ue007"  # WebDriver's code for the key
+PHONE_WIDTH = 360
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Three voters that archive their log, shared by the tests of this module."""
     archive = tmp_path_factory.mktemp("archive")
     with Cluster(
         tmp_path_factory.mktemp("cluster"),
@@ -42,36 +57,57 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def show(browser: Browser, url: str) -> None:
-    """Open the page, and wait until nothing moves any more."""
+def open_and_settle(browser: Browser, url: str) -> None:
+    """Open the page, and wait for its first rates, after which the layout no longer moves."""
     browser.open(url)
     browser.wait("writes.innerText != '-'")
+
+
+def texts(browser, selector):
+    """Return the text of each element that matches a CSS selector."""
+    return browser.run("return [...document.querySelectorAll(arguments[0])].map(e => e.innerText)", selector)
+
+
+def boxes(browser, selector):
+    """Return the bounding box of each matching element, with "left", "right", "top" and "bottom"."""
+    script = (
+        "return [...document.querySelectorAll(arguments[0])].map(e => e.getBoundingClientRect().toJSON())"
+    )
+    return browser.run(script, selector)
 
 
 def test_it_shows_members_and_rates(browser: Browser, cluster: Cluster) -> None:
     browser.open(cluster.members[0].admin_url)
     browser.wait("document.querySelectorAll('#members tr').length == 3")
-    rows = browser.run("return [...document.querySelectorAll('#members tr')].map(row => row.innerText)")
-    shown = {row.split("\t")[0]: row.split("\t")[1] for row in rows}
+    cells = [row.split("\t") for row in texts(browser, "#members tr")]
+    shown_roles = {node_id: role for node_id, role, *_ in cells}
     leader = cluster.leader().id
-    assert shown == {id: "leader" if id == leader else "voter" for id in ("n1", "n2", "n3")}
+    assert shown_roles == {"n1": "voter", "n2": "voter", "n3": "voter", leader: "leader"}
     assert browser.wait("verdict.innerText") == "SAFE"
+
+    # Traffic shows in the rates.
     for number in range(50):
         cluster.members[1].must_request("PUT", f"/kv/t/k{number}", number)
         cluster.members[0].must_request("GET", f"/kv/t/k{number}")
     browser.wait("+writes.innerText > 0")
     browser.wait("+reads.innerText > 0")
-    browser.resize(360, 640)
-    assert browser.run("return document.documentElement.scrollWidth") <= 360
+
+    # The page fits a phone.
+    browser.resize(PHONE_WIDTH, 640)
+    assert browser.run("return document.documentElement.scrollWidth") <= PHONE_WIDTH
     browser.resize(1200, 900)
+
+    # A stopped follower degrades the verdict, and is named as the reason.
     stopped = next(member for member in cluster.members if member.id not in (leader, "n1"))
     stopped.stop()
     browser.wait("verdict.innerText == 'DEGRADED'")
     assert stopped.id in browser.run("return reason.innerText")
+
+    # A new leader has never heard from the stopped member, so its state is unknown.
     successor = next(member for member in cluster.running() if member.id != leader)
-    # The stopped member confirms nothing to a new leader.
     wait_until(lambda: successor.admin("leader-transfer", "--to", successor.id).code == 0)
     browser.wait(f"/{stopped.id}\\tvoter\\tunknown/.test(members.innerText)")
+
     cluster.start()
     browser.wait("verdict.innerText == 'SAFE'")
 
@@ -79,17 +115,19 @@ def test_it_shows_members_and_rates(browser: Browser, cluster: Cluster) -> None:
 def test_it_is_fresh_while_the_repository_is_read(browser, tmp_path, monkeypatch):
     """Bug: the whole page stalled until a large or distant repository had answered."""
     monkeypatch.setenv("NEUMANN_SSH", "sh -c 'cat >/dev/null; exit' --")  # it never answers
-    with Cluster(tmp_path, ids=["n1"], sections={"backup": {"repo": "slow:/backups"}}) as slow:
-        slow.start("--bootstrap")
-        browser.open(slow["n1"].admin_url)
+    with Cluster(tmp_path, ids=["n1"], sections={"backup": {"repo": "slow:/backups"}}) as cluster:
+        cluster.start("--bootstrap")
+
+        browser.open(cluster["n1"].admin_url)
         assert browser.wait("writes.innerText != '-'"), "a rate needs two samples"
         assert "Loading" in browser.run("return document.getElementById('no-backups').innerText")
 
 
 def test_a_failed_listing_is_not_shown_as_an_empty_one(browser, tmp_path):
-    with Cluster(tmp_path, ids=["n1"], sections={"backup": {"repo": f"{tmp_path}/unmounted"}}) as down:
-        down.start("--bootstrap")
-        browser.open(down["n1"].admin_url)
+    with Cluster(tmp_path, ids=["n1"], sections={"backup": {"repo": f"{tmp_path}/unmounted"}}) as cluster:
+        cluster.start("--bootstrap")
+
+        browser.open(cluster["n1"].admin_url)
         browser.wait("document.getElementById('no-backups').innerText.includes('unmounted')")
         browser.wait("reason.innerText.endsWith(', no archive')")
 
@@ -99,26 +137,32 @@ def test_without_a_leader_the_lag_is_unknown_and_the_restore_has_its_condition(b
     repo = tmp_path / "repo"
     (repo / "wal").mkdir(parents=True)
     sections = {"wal": {"archive_command": f"cp %p {repo}/wal/%f"}, "backup": {"repo": str(repo)}}
-    with Cluster(tmp_path, sections=sections) as failing:
-        failing.start("--bootstrap")
-        failing.wait_voters(3)
-        survivor, *others = failing.members
+    with Cluster(tmp_path, sections=sections) as cluster:
+        cluster.start("--bootstrap")
+        cluster.wait_voters(3)
+
+        # One write is archived and one is not. Then the cluster loses its quorum.
+        survivor, *others = cluster.members
         survivor.must_request("PUT", "/kv/t/k", "archived")
         survivor.must_request("POST", "/admin/archive/flush")
         survivor.must_request("PUT", "/kv/t/k", "not archived")
         for member in others:
             member.kill()
-        for _ in range(2):  # After a restart, it does not even know that it archives.
+
+        # The second round follows a restart, after which the node does not even know that it archives.
+        for _ in range(2):
             browser.open(survivor.admin_url)
             browser.wait("verdict.innerText == 'DOWN' && reach.innerText.includes('Restorable')")
             [claim] = texts(browser, "#reach")
             assert "unknown" in claim
             assert "Every write" not in claim
             assert "no WAL archive" not in claim
+
             browser.wait("document.querySelector('#remedy-commands pre')")
             condition, command = texts(browser, "#remedy-commands > *")
             assert "if n2, n3 are permanently lost" in condition
             assert "neumann-admin restore" in command
+
             survivor.kill()
             survivor.start()
             survivor.wait_live()
@@ -127,16 +171,18 @@ def test_without_a_leader_the_lag_is_unknown_and_the_restore_has_its_condition(b
 def test_safe_is_withdrawn_while_it_is_not_confirmed(browser, tmp_path):
     """Bug: it stayed in the title of a hidden tab, and on the page of a frozen node."""
     is_safe = "(document.title + verdict.innerText).includes('SAFE')"
-    with Cluster(tmp_path, ["n1"]) as single:
-        single.start("--bootstrap")
-        browser.open(single["n1"].admin_url)
+    with Cluster(tmp_path, ["n1"]) as cluster:
+        cluster.start("--bootstrap")
+        browser.open(cluster["n1"].admin_url)
         browser.wait(is_safe)
+
         with browser.hidden():
             browser.wait(f"!{is_safe}")
         browser.wait(is_safe)
-        single["n1"].process.send(signal.SIGSTOP)
+
+        cluster["n1"].process.send(signal.SIGSTOP)
         browser.wait(f"!{is_safe}")
-        single["n1"].process.send(signal.SIGCONT)
+        cluster["n1"].process.send(signal.SIGCONT)
         browser.wait(is_safe)
 
 
@@ -144,45 +190,59 @@ def test_it_shows_the_off_site_copy(browser, tmp_path):
     repo = tmp_path / "repo"
     target = tmp_path / "second-site"
     target.mkdir()
-    with Cluster(tmp_path, ["n1"], {"backup": {"protect": str(repo), "copy_every": "7d"}}) as watched:
-        watched.start("--bootstrap")
-        browser.open(watched["n1"].admin_url)
+    with Cluster(tmp_path, ["n1"], {"backup": {"protect": str(repo), "copy_every": "7d"}}) as cluster:
+        cluster.start("--bootstrap")
+        browser.open(cluster["n1"].admin_url)
         browser.wait("verdict.innerText == 'SAFE' && offsite.checkVisibility()")
-        watched["n1"].must_admin("backup-copy", "--repo", str(repo), str(target))
+
+        cluster["n1"].must_admin("backup-copy", "--repo", str(repo), str(target))
         browser.wait("offsite.innerText.includes('second-site')")
 
 
 def test_it_shows_the_counts_of_jobs(browser: Browser, cluster: Cluster) -> None:
-    name = '<b>"mail"\\n'
+    name = '<b>"mail"\\n'  # must be shown as it is
     with neumann.sync.connect(cluster.contact, **cluster.access) as db:
         job_id = db.queue(name).put(1, delay_s=3600)
+
         browser.open(cluster.members[0].admin_url)
         browser.wait("queues.checkVisibility()")
+        # The only job counts as delayed.
         assert browser.run("return queues.innerText").split() == [name, "0", "1", "0", "0", "-"]
+
         db.queue(name).cancel(job_id)
         browser.wait("queues.rows[0].cells[2].innerText == '0'")
 
 
 def test_its_buttons(browser: Browser, cluster: Cluster) -> None:
     member = cluster.members[0]
-    show(browser, member.admin_url)
+    open_and_settle(browser, member.admin_url)
+
+    # Take a snapshot.
     browser.click("#snapshot")
     browser.wait("done.innerText.startsWith('snapshot ')")
     snapshot_id = browser.run("return done.innerText").split()[1]
-    assert snapshot_id in [one["id"] for one in member.must_request("GET", "/admin/snapshots")["snapshots"]]
+    assert snapshot_id in [
+        snapshot["id"] for snapshot in member.must_request("GET", "/admin/snapshots")["snapshots"]
+    ]
     browser.wait(f"published.checkVisibility() && published.innerText.includes('{snapshot_id}')")
     assert "no archive" not in texts(browser, "#reason")[0]
-    browser.type("#name", "before the upgrade\ue007")
+
+    # Create a restore point.
+    browser.type("#name", "before the upgrade" + ENTER)
     browser.wait("done.innerText.startsWith('restore point ')")
     points = member.must_request("GET", "/admin/restore-points")["restore_points"]
     assert [point["name"] for point in points] == ["before the upgrade"]
+
+    # Flush the WAL archive.
     browser.click("#flush")
     browser.wait("done.innerText.startsWith('the archive has everything')")
 
 
 def test_it_claims_nothing_about_the_snapshot_of_an_older_leader(browser, cluster):
-    show(browser, cluster.members[0].admin_url)
+    open_and_settle(browser, cluster.members[0].admin_url)
     browser.wait("published.checkVisibility()")
+
+    # From now on, the status lacks the key "snapshot", like that of an older release.
     browser.run("""
         const original = fetch;
         window.fetch = async (url, options) => {
@@ -195,7 +255,7 @@ def test_it_claims_nothing_about_the_snapshot_of_an_older_leader(browser, cluste
 
 
 def test_a_click_gives_the_command_that_restores(browser: Browser, tmp_path: Path) -> None:
-    """Typed as it is shown, also on a timeline that a restore has superseded."""
+    """The command works exactly as it is shown, also for a timeline that a restore has superseded."""
     repo = tmp_path / "it's a repo"
     (repo / "wal").mkdir(parents=True)
     sections = {
@@ -210,6 +270,8 @@ def test_a_click_gives_the_command_that_restores(browser: Browser, tmp_path: Pat
         member.must_request("POST", "/admin/restore-points", {"name": "before $HOME"})
         member.must_request("PUT", "/kv/t/k", "bad")
         member.must_request("POST", "/admin/archive/flush")
+
+        # Click the restore point, and run its command.
         browser.open(member.admin_url)
         browser.wait("document.querySelector('#picture use')")
         browser.click("#picture use[href='#restore-point']")
@@ -219,6 +281,7 @@ def test_a_click_gives_the_command_that_restores(browser: Browser, tmp_path: Pat
         cluster.start()
         assert member.must_request("GET", "/kv/t/k") == "good"
 
+        # The restore has started a second timeline. A click on the first one's window names that timeline.
         member.must_request("POST", "/admin/archive/flush")
         browser.open(member.admin_url)
         browser.wait("document.querySelectorAll('#picture .window').length == 2")
@@ -230,18 +293,22 @@ def test_a_click_gives_the_command_that_restores(browser: Browser, tmp_path: Pat
 
 def test_the_command_follows_the_target_field(browser, tmp_path):
     """Bug: a time from the table of backups was refused, and the command of the previous target stayed."""
-    with Cluster(tmp_path, ["n1"], {"backup": {"protect": str(tmp_path / "repo")}}) as protected:
-        protected.start("--bootstrap")
+    with Cluster(tmp_path, ["n1"], {"backup": {"protect": str(tmp_path / "repo")}}) as cluster:
+        cluster.start("--bootstrap")
         time.sleep(1)  # The table prints whole seconds, and this one must be after the cluster's start.
-        protected["n1"].must_request("PUT", "/kv/t/k", 1)
-        protected["n1"].must_admin("backup", "--name", "nightly")
-        browser.open(protected["n1"].admin_url)
+        cluster["n1"].must_request("PUT", "/kv/t/k", 1)
+        cluster["n1"].must_admin("backup", "--name", "nightly")
+
+        # The time of a backup, typed as the table prints it, becomes the target.
+        browser.open(cluster["n1"].admin_url)
         printed = browser.wait(
             "[...backups.rows].find(row => /nightly/.test(row.innerText))?.cells[1].innerText"
         )
         browser.type("#moment", printed)
         day, clock, _ = printed.split()
         assert texts(browser, "#command")[0].endswith(f"--until {day}T{clock}Z")
+
+        # An invalid target clears the command, and shows the reason.
         browser.type("#moment", "+2")
         assert texts(browser, "#command") == [""]
         assert browser.run("return how.hidden && obstacle.innerText")
@@ -249,8 +316,7 @@ def test_the_command_follows_the_target_field(browser, tmp_path):
 
 @pytest.fixture
 def other_origin(cluster: Cluster) -> Iterator[str]:
-    """The URL of a page of another origin on this machine. It tries to pause the cluster's writes, and to set
-    a node's state aside."""
+    """The URL of a hostile page on another port of this machine, whose button tries to pause the writes."""
     page = f"""<!doctype html>
         <form method="post" enctype="text/plain" action="{cluster.members[0].admin_url}/admin/writes/pause">
         <input name='{{"reason": "' value='"}}'><button>You have won</button></form>""".encode()
@@ -275,14 +341,21 @@ def test_a_page_of_another_origin_pauses_nothing(
     browser: Browser, cluster: Cluster, other_origin: str
 ) -> None:
     member = cluster.members[0]
+
+    # Submit the hostile form.
     browser.open(other_origin)
     browser.click("button")
     browser.wait("document.body.innerText.includes('forbidden')")
+
+    # Let the hostile page's script try to pause the writes, and to set the node's state aside.
     browser.open(other_origin)
     for path, body in (("/admin/writes/pause", "{}"), ("/admin/rejoin", f'{{"data_dir": "{member.data}"}}')):
-        sent = "fetch(arguments[0], {method: 'POST', mode: 'no-cors', body: arguments[1]})"
-        kind = browser.run(f"return {sent}.then(reply => reply.type)", member.admin_url + path, body)
-        assert kind == "opaque", "the node has answered"
+        fetch = "fetch(arguments[0], {method: 'POST', mode: 'no-cors', body: arguments[1]})"
+        response_type = browser.run(
+            f"return {fetch}.then(reply => reply.type)", member.admin_url + path, body
+        )
+        assert response_type == "opaque", "the node has answered"
+
     assert member.status()["paused"] is None
     assert member.must_request("PUT", "/kv/t/k", 1)
     assert not list(member.data.glob("aside/*"))
@@ -290,60 +363,56 @@ def test_a_page_of_another_origin_pauses_nothing(
 
 def test_it_prompts_for_the_token(browser: Browser, tmp_path: Path) -> None:
     (tmp_path / "token").write_text(TOKEN)
-    with Cluster(tmp_path, ("n1",), {"security": {"token_file": str(tmp_path / "token")}}) as guarded:
-        [member] = guarded.members
+    with Cluster(tmp_path, ("n1",), {"security": {"token_file": str(tmp_path / "token")}}) as cluster:
+        [member] = cluster.members
         member.start("--bootstrap")
-        guarded.wait_serving()
+        cluster.wait_serving()
         browser.open(member.admin_url)
         browser.wait("!login.hidden && main.hidden")
-        browser.type("#token", "another\ue007")
+
+        # A wrong token is refused.
+        browser.type("#token", "another" + ENTER)
         browser.wait("!login.hidden && reason.innerText == 'needs another token'")
+
+        # The right token opens the page, and is stored neither in the URL nor in a cookie.
         browser.run("token.value = ''")
-        browser.type("#token", TOKEN + "\ue007")
+        browser.type("#token", TOKEN + ENTER)
         browser.wait("login.hidden && !main.hidden && verdict.innerText == 'SAFE'")
         browser.wait("reach.innerText.includes('[backup] protect = ')")
         assert TOKEN not in browser.run("return location.href + document.cookie")
+
+        # After a reload, the page still has the token.
         browser.open(member.admin_url)
         browser.wait("!main.hidden")
 
 
-def texts(browser, selector):
-    return browser.run(
-        "return [...document.querySelectorAll(arguments[0])].map(one => one.innerText)", selector
-    )
-
-
-def boxes(browser, selector):
-    script = (
-        "return [...document.querySelectorAll(arguments[0])].map(one => one.getBoundingClientRect().toJSON())"
-    )
-    return browser.run(script, selector)
-
-
 def test_the_header_names_version_cluster_and_serving_node(browser, cluster):
     follower = next(member for member in cluster.members if member is not cluster.leader())
-    show(browser, follower.admin_url)
+    open_and_settle(browser, follower.admin_url)
     [header] = texts(browser, "header")
     for part in ("neumann", __version__, follower.status()["cluster_id"][:8], f"node {follower.id}"):
         assert part in header
 
 
 def test_a_note_is_shown_below_the_verdict(browser, tmp_path):
-    with Cluster(tmp_path) as differing:
-        with differing["n2"].config.open("a") as config:
+    with Cluster(tmp_path) as cluster:
+        # Only n2 has an archive command, and the status notes that difference.
+        with cluster["n2"].config.open("a") as config:
             config.write('[wal]\narchive_command = "true %p"\n')
-        differing.start("--bootstrap")
-        browser.open(differing["n2"].admin_url)
+        cluster.start("--bootstrap")
+        browser.open(cluster["n2"].admin_url)
         browser.wait("document.getElementById('status-notes').innerText.includes('n2')")
 
 
 def test_a_remedy_can_be_copied_and_run(browser, tmp_path):
-    with Cluster(tmp_path, ("n1", "n2")) as waiting:
-        member, peer = waiting.members
+    with Cluster(tmp_path, ("n1", "n2")) as cluster:
+        member, peer = cluster.members
         peer.start()  # without --bootstrap
         peer.wait_live()
         member.start()
         browser.until(lambda: member.request("GET", "/health/live").status == 200)
+
+        # Neither node was started with --bootstrap, so the page offers the command that creates the cluster.
         browser.open(member.admin_url)
         browser.wait("verdict.innerText == 'DOWN' && document.querySelector('#remedy-commands pre')")
         assert texts(browser, "#reason") == [member.status()["reason"]]
@@ -351,15 +420,20 @@ def test_a_remedy_can_be_copied_and_run(browser, tmp_path):
         browser.wait("document.querySelector('#remedy-commands .copy').innerText == 'Copied'")
         command = browser.clipboard()
         assert command.startswith("neumann-admin init-cluster")
+
+        # After that command, the cluster starts.
         member.stop()
         must(["bash", "-c", f"'{BIN}'/{command} --yes"], member.environ)
-        waiting.start()
+        cluster.start()
 
 
 @pytest.fixture(scope="module")
-def faulty(tmp_path_factory):
-    """A node whose repository has a gap between two backups, a gap at its end, a failed check of a corrupt
-    backup, and restore points close together."""
+def faulty_node(tmp_path_factory):
+    """A node whose repository has faults.
+
+    It has a gap between two backups, a gap at its end, a corrupt backup whose check has failed, and five
+    restore points close together.
+    """
     root = tmp_path_factory.mktemp("faulty")
     repo = root / "repo"
     (repo / "wal").mkdir(parents=True)
@@ -368,35 +442,42 @@ def faulty(tmp_path_factory):
         [member] = cluster.members
         cluster.start("--bootstrap")
 
-        def segment():
+        def archive_a_segment():
+            """Write a row, archive its WAL segment, and return the path of the archived file."""
             member.must_request("PUT", "/kv/t/k", time.time())
             member.must_request("POST", "/admin/archive/flush")
             return max((repo / "wal").glob("*.wal"))
 
         for number in range(5):
             member.must_request("POST", "/admin/restore-points", {"name": f"point-{number}"})
-        segment()
+
+        # The first window starts at this backup, and ends at a segment that will be lost.
+        archive_a_segment()
         member.must_admin("backup-create")
-        segment()
-        lost = [segment()]
-        segment()
-        member.must_admin("backup-create")  # starts the second window, which a corrupt backup cannot
-        shared = {path.name for path in repo.glob("snapshots/*/*.table")}
-        segment()
+        archive_a_segment()
+        lost = [archive_a_segment()]
+        archive_a_segment()
+
+        # The second window needs an intact backup to start at. The backup after it will be corrupt.
+        member.must_admin("backup-create")
+        older_tables = {path.name for path in repo.glob("snapshots/*/*.table")}
+        archive_a_segment()
         member.must_admin("backup-create", "--name", "after <b>the</b> gap")
-        segment()
-        lost.append(segment())
-        segment()
+        archive_a_segment()
+        lost.append(archive_a_segment())
+        archive_a_segment()
+
+        # Delete the two segments, and overwrite a table file that only the last backup has.
         for path in lost:
             path.unlink()
-        table = next(path for path in repo.glob("snapshots/*/*.table") if path.name not in shared)
+        table = next(path for path in repo.glob("snapshots/*/*.table") if path.name not in older_tables)
         table.write_bytes(bytes(table.stat().st_size))
-        assert member.admin("backup-verify", "latest").code
+        assert member.admin("backup-verify", "latest").code != 0
         yield member
 
 
 def stop_time_axis(browser):
-    """The axis ends at the node's time, so a poll could move a shape between finding and clicking it."""
+    """Freeze the time axis. Otherwise a poll could move a shape between finding and clicking it."""
     browser.run(
         """const get = Headers.prototype.get;
         Headers.prototype.get = function (name) {
@@ -407,83 +488,110 @@ def stop_time_axis(browser):
     browser.run("span.onchange()")
 
 
-def test_gaps_are_drawn_where_they_are_and_never_green(browser, faulty):
-    browser.open(faulty.admin_url)
+def test_gaps_are_drawn_where_they_are_and_never_green(browser, faulty_node):
+    browser.open(faulty_node.admin_url)
     browser.wait("document.querySelectorAll('#picture .gap').length == 2")
     stop_time_axis(browser)
-    between, last = boxes(browser, "#picture .gap")
-    first, second = boxes(browser, "#picture .window")
-    assert first["left"] < between["left"] < second["left"] + 3
-    assert between["right"] < last["right"]
-    assert second["right"] <= last["right"], "nothing after the last gap can be restored"
+
+    middle_gap, last_gap = boxes(browser, "#picture .gap")
+    first_window, second_window = boxes(browser, "#picture .window")
+    assert first_window["left"] < middle_gap["left"] < second_window["left"] + 3
+    assert middle_gap["right"] < last_gap["right"]
+    assert second_window["right"] <= last_gap["right"], "nothing after the last gap can be restored"
+
+    # A click on a gap explains why it cannot be restored.
     browser.run("picture.onmousedown = () => picture.replaceChildren(picture.firstChild.cloneNode(true))")
     browser.click("#picture .gap")  # as if a redraw came between press and release
     assert texts(browser, "#obstacle") != [""]
     assert browser.run("return how.hidden")
 
 
-@pytest.mark.parametrize("width", [360, 1200])
-def test_markers_do_not_overlap_and_the_legend_has_them_all(browser, faulty, width):
+def overlap(a, b):
+    """Return whether two bounding boxes share any area."""
+    horizontally = a["left"] < b["right"] and b["left"] < a["right"]
+    vertically = a["top"] < b["bottom"] and b["top"] < a["bottom"]
+    return horizontally and vertically
+
+
+@pytest.mark.parametrize("width", [PHONE_WIDTH, 1200])
+def test_markers_do_not_overlap_and_the_legend_has_them_all(browser, faulty_node, width):
     browser.resize(width, 900)
-    browser.open(faulty.admin_url)
+    browser.open(faulty_node.admin_url)
     browser.wait("document.querySelector('#picture .failed, #picture .bad')")
-    for a, b in combinations(boxes(browser, "#picture .mark"), 2):
-        assert (
-            a["right"] <= b["left"]
-            or b["right"] <= a["left"]
-            or a["bottom"] <= b["top"]
-            or b["bottom"] <= a["top"]
-        )
+
+    markers = boxes(browser, "#picture .mark")
+    assert len(markers) > 1
+    for a, b in combinations(markers, 2):
+        assert not overlap(a, b)
+
+    # Each CSS class that stands for a kind of shape also occurs in the legend.
     classes = "return [...document.querySelectorAll(arguments[0])].flatMap(one => [...one.classList])"
     drawn = set(browser.run(classes, "#picture *")) - {"mark", "bad", "tick", "label"}
     assert drawn <= set(browser.run(classes, "#legend *"))
     assert browser.run("return document.documentElement.scrollWidth") <= width
-    if width == 360:
-        browser.run("span.value = 86400; span.onchange()")  # all five restore points are on one pixel
+
+    if width == PHONE_WIDTH:
+        # On an axis of one day, all five restore points are on one pixel. A click lists them.
+        browser.run("span.value = 86400; span.onchange()")
         browser.click("#picture .group")
         browser.click("#nearby button")
         assert browser.run("return command.innerText").endswith("--until-name point-0")
 
 
-def test_the_table_of_backups(browser, faulty):
-    browser.open(faulty.admin_url)
+def test_the_table_of_backups(browser, faulty_node):
+    browser.open(faulty_node.admin_url)
     browser.wait("document.querySelectorAll('#backups tr').length == 3")
     corrupt, intact, _ = texts(browser, "#backups tr")
     assert "after <b>the</b> gap" in corrupt
     assert "corrupt" in corrupt
     assert "corrupt" not in intact
+
+    # The corrupt backup gets no restore command, and the oldest one gets a command that works.
     browser.click("#backups button")
     assert browser.run("return how.hidden")
     browser.click("#backups tr:last-child button")
-    must(["bash", "-c", f"'{BIN}'/{browser.run('return command.innerText')} --dry-run"], faulty.environ)
+    command = browser.run("return command.innerText")
+    must(["bash", "-c", f"'{BIN}'/{command} --dry-run"], faulty_node.environ)
 
 
 def test_stored_text_stays_text(browser, cluster):
-    member, markup = cluster.members[0], "<img src=x onerror=alert(1)>"
+    """HTML in a table's name, a key or a value is never rendered, and large integers stay exact."""
+    member = cluster.members[0]
+    markup = "<img src=x onerror=alert(1)>"
     value = {markup: markup, "exact": 2**64 - 1, "reversed": "\u202egpj.exe", "time": 1}
     rows = [{"table": markup, "key": f"{markup}/{n:02}", "value": value} for n in range(60)]
     member.must_request("POST", "/kv", {"ops": [{"put": row} for row in rows]})
+
+    # The first page has 50 of the 60 rows. The right-to-left override is shown as an escape.
     browser.open(f"{member.admin_url}/#data")
     browser.wait("document.querySelectorAll('#rows tr').length == 50")
     assert texts(browser, "#tables button")[0] == markup
     assert texts(browser, "#columns th") == ["Key", *value, "Revision", "Written"]
     assert texts(browser, "#rows td")[:5] == [f"{markup}/00", markup, str(2**64 - 1), "\\u202egpj.exe", "1"]
+
+    # Go to the next page, filter by a prefix, and open that row's details.
     browser.click("#next")
     browser.wait("document.querySelectorAll('#rows tr').length == 10 && next.disabled")
-    browser.type("#prefix", f"{markup}/07\ue007")
+    browser.type("#prefix", f"{markup}/07" + ENTER)
     browser.wait("document.querySelectorAll('#rows tr').length == 1")
     browser.click("#rows button")
     assert json.loads(texts(browser, "#detail-text")[0]) == value
     browser.click("#detail button")
+
+    # The same holds for the result of a SQL query.
     browser.type("#sql", f'SELECT "{markup}", 9007199254740993 AS n FROM "{markup}" LIMIT 1')
     browser.click("#sql-form button")
     browser.wait("columns.cells.length == 2")
     assert texts(browser, "#columns th, #rows td") == [markup, "n", markup, "9007199254740993"]
     assert browser.run("return document.images.length") == 0
+
+    # It also holds for a warning, here about the field "time" that a built-in column hides.
     browser.run("sql.value = arguments[0]", f'SELECT time FROM "{markup}"')
     browser.click("#sql-form button")
     browser.wait("document.getElementById('rows-note').innerText.includes('_time')")
     assert browser.run("return document.images.length") == 0
+
+    # A statement that writes is refused.
     browser.run("sql.value = arguments[0]", f'DELETE FROM "{markup}"')
     browser.click("#sql-form button")
     browser.wait("document.getElementById('rows-error').innerText")
@@ -492,26 +600,32 @@ def test_stored_text_stays_text(browser, cluster):
 
 def test_the_role_of_the_token_limits_the_console(browser, tmp_path):
     tokens = tmp_path / "tokens"
-    by_role = {
+    token_of = {
         role: must([BIN / "neumann-admin", "token-create", role, role, "--tokens-file", tokens]).split()[1]
         for role in ("metrics", "read", "operate")
     }
-    with Cluster(tmp_path, ("n1",), {"security": {"tokens_file": str(tokens)}}) as guarded:
-        [member] = guarded.members
+    with Cluster(tmp_path, ("n1",), {"security": {"tokens_file": str(tokens)}}) as cluster:
+        [member] = cluster.members
         member.start("--bootstrap")
-        guarded.wait_serving()
-        (tmp_path / "token").write_text(by_role["operate"])
+        cluster.wait_serving()
+        (tmp_path / "token").write_text(token_of["operate"])
         member.must_admin("put", "salaries", "ann", "4711", "--token-file", tmp_path / "token")
+
+        # The role "metrics" sees no table.
         browser.open(f"{member.admin_url}/#data")
         browser.wait("!login.hidden")
-        browser.type("#token", by_role["metrics"] + "\ue007")
+        browser.type("#token", token_of["metrics"] + ENTER)
         browser.wait("document.getElementById('tables-note').innerText")
         assert "salaries" not in browser.run("return document.body.textContent")
+
+        # The role "read" sees the rows.
         browser.wait("!logout.hidden")
         browser.click("#logout")
         browser.wait("!login.hidden")
-        browser.type("#token", by_role["read"] + "\ue007")
+        browser.type("#token", token_of["read"] + ENTER)
         browser.wait("rows.innerText.includes('4711')")
+
+        # It may not take a snapshot, and the refusal does not log it out.
         browser.click("a[href='#overview']")
         browser.wait("snapshot.checkVisibility()")
         browser.click("#snapshot")
@@ -521,25 +635,31 @@ def test_the_role_of_the_token_limits_the_console(browser, tmp_path):
 def test_back_up_now(browser, tmp_path):
     repo = tmp_path / "repo"
     repo.mkdir()
-    with Cluster(tmp_path, ("n1",), {"backup": {"protect": str(repo)}}) as protected:
-        [member] = protected.members
-        protected.start("--bootstrap")
-        protected.wait_for(lambda status: status["protection"]["last_verification"], "a first backup", 120)
+    with Cluster(tmp_path, ("n1",), {"backup": {"protect": str(repo)}}) as cluster:
+        [member] = cluster.members
+        cluster.start("--bootstrap")
+        cluster.wait_for(lambda status: status["protection"]["last_verification"], "a first backup", 120)
         member.must_request("PUT", "/kv/t/k", 1)
+
+        # The page shows the first, automatic backup, and that every write is archived.
         browser.resize(1200, 900)
-        show(browser, member.admin_url)
+        open_and_settle(browser, member.admin_url)
         browser.wait("backups.rows.length == 1")
         browser.wait("reach.innerText.includes('Every write')")
         browser.until(  # the bar ends at the last entry, not at the present
             lambda: member.status()["protection"]["window"]["last_time"][:19] in texts(browser, "#reach")[0]
         )
+
+        # The button takes a second backup, which has the row.
         browser.click("#backup-now")
         browser.wait("done.innerText.endsWith(' is complete')")
-        taken = browser.run("return done.innerText").split()[1]
+        backup_id = browser.run("return done.innerText").split()[1]
         listed = json.loads(member.must_admin("backup-list", "--format", "json"))["backups"]
-        assert (listed[0]["id"], listed[0]["rows"]) == (taken, 1)
-        browser.wait(f"backups.rows[0].innerText.includes('{taken}')")
-        browser.type("#name", "now\ue007")
+        assert (listed[0]["id"], listed[0]["rows"]) == (backup_id, 1)
+        browser.wait(f"backups.rows[0].innerText.includes('{backup_id}')")
+
+        # A new restore point is drawn, and there is no gap.
+        browser.type("#name", "now" + ENTER)
         browser.wait("document.querySelector('#picture .restore-point')")
         assert not boxes(browser, "#picture .gap")
 
@@ -547,11 +667,13 @@ def test_back_up_now(browser, tmp_path):
 def test_an_embedded_store_shows_fields_tuple_keys_and_its_directory(browser, tmp_path):
     address = f"127.0.0.1:{free_ports(1)[0]}"
     data = tmp_path / "my data"
-    parts = ("ann", 43), ("b, c!", -(10**20)), (datetime(2026, 1, 31, tzinfo=UTC), UUID(int=7))
-    keys = sorted([*(neumann.key(*one) for one in parts), "i:b1!"])
+    tuples = [("ann", 43), ("b, c!", -(10**20)), (datetime(2026, 1, 31, tzinfo=UTC), UUID(int=7))]
+    keys = sorted([*(neumann.key(*parts) for parts in tuples), "i:b1!"])
     with neumann.sync.open(data, admin_listen=address, protect=tmp_path / "repo") as db:
         for key, value in zip(keys, ([1], {"total": 5}, {"total": 7, "city": "Ulm"}, {}), strict=True):
             db.put("orders", key, value, expires_in=3600)
+
+        # The page of data has a column for each field, and lists internal tables, such as "locks", apart.
         with db.lock("report"):
             browser.open(f"http://{address}/#data")
             browser.wait("rows.children.length == 4")
@@ -560,9 +682,12 @@ def test_an_embedded_store_shows_fields_tuple_keys_and_its_directory(browser, tm
         assert texts(browser, "#own-tables button") == ["orders"]
         browser.click("#internal summary")
         assert "locks" in texts(browser, "#internal-tables button")
+
+        # The restore command names the data directory, in quotes, and works once the store is closed.
         browser.open(f"http://{address}/#overview")
         browser.wait("document.querySelector('#backups button')")
         browser.click("#backups button")
         command = browser.wait("command.innerText")
+
     assert command.endswith(f"--data-dir '{data}'")
     must(["bash", "-c", f"'{BIN}'/{command}"], dict(os.environ))

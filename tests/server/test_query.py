@@ -1,4 +1,4 @@
-"""POST /query, against a real node."""
+"""POST /query, which runs one read-only SQL statement, on a real node."""
 
 from __future__ import annotations
 
@@ -13,11 +13,12 @@ from neumann.server import rpc
 from tests.server.conftest import Web
 
 CITIES = {"berlin": 3_426_354, "paris": 2_138_551, "ulm": 120_451}
+ENDLESS_SQL = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
 
 
 @pytest.fixture
 async def cities(web: Web) -> Web:
-    """Three rows."""
+    """An HTTP client (see conftest.py) of a node whose table "cities" has the three rows of CITIES."""
     for key, population in CITIES.items():
         assert (await web.request("PUT", f"/kv/cities/{key}", {"population": population})).status == 200
     return web
@@ -26,22 +27,25 @@ async def cities(web: Web) -> Web:
 async def test_rows_columns_and_the_index(cities: Web) -> None:
     revision = (await cities.request("PUT", "/kv/cities/ulm", {"population": 120_452})).body["revision"]
     sql = "SELECT key, population, revision FROM cities ORDER BY key DESC LIMIT 1"
+
     reply = await cities.request("POST", "/query", {"sql": sql})
     assert reply.status == 200
     assert reply.body["columns"] == ["key", "population", "revision"]
     assert reply.body["rows"] == [["ulm", 120_452, revision]]
     assert reply.body["index"] >= revision
     assert reply.headers["x-neumann-index"] == str(reply.body["index"])
+
     counted = await cities.request("POST", "/query", {"sql": "SELECT COUNT(*) FROM cities", "stale": True})
     assert counted.body["rows"] == [[3]]
-    assert (await cities.request("POST", "/query", {"sql": "SELECT key FROM cities WHERE 0"})).body[
-        "rows"
-    ] == []
+
+    empty = await cities.request("POST", "/query", {"sql": "SELECT key FROM cities WHERE 0"})
+    assert empty.body["rows"] == []
 
 
 async def test_parameters_and_cells_that_json_lacks(cities: Web) -> None:
     sent = {"sql": "SELECT ?, ?, ?", "params": [{"$bytes": "/w=="}, {"$float": "inf"}, 'a"京']}
     assert (await cities.request("POST", "/query", sent)).body["rows"] == [sent["params"]]
+
     named = {"sql": "SELECT key FROM cities WHERE population < :most", "params": {"most": 1_000_000}}
     assert (await cities.request("POST", "/query", named)).body["rows"] == [["ulm"]]
 
@@ -49,13 +53,15 @@ async def test_parameters_and_cells_that_json_lacks(cities: Web) -> None:
 async def test_limits(cities: Web) -> None:
     over = await cities.request("POST", "/query", {"sql": "SELECT * FROM cities", "rows_max": 2})
     assert (over.status, over.body["code"]) == (413, "too_large")
-    endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
+
+    # The time limit can be in the URL or in the body.
     for path, timeout in (("/query?timeout_s=0.1", {}), ("/query", {"timeout_s": 0.1})):
-        late = await cities.request("POST", path, {"sql": endless, **timeout})
+        late = await cities.request("POST", path, {"sql": ENDLESS_SQL, **timeout})
         assert (late.status, late.body["code"]) == (413, "too_large")
         assert "0.1 s" in late.body["error"]
 
 
+# Each row has a request's body, and a text that its error must contain.
 REFUSED: list[Any] = [
     ({"sql": "SELECT COUNT(*) FROM ..."}, "tables here: cities"),
     ({"sql": "SELECT * FROM towns"}, "tables here: cities"),
@@ -86,11 +92,13 @@ async def test_refusals(cities: Web, body: Any, expected: str) -> None:
 
 @pytest.mark.integration
 async def test_an_abandoned_query_ends(cities: Web) -> None:
-    """It ran until query_timeout_s, and every other query of the node waited for it."""
-    endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
+    """Bug: it ran until query_timeout_s, and every other query of the node waited for it."""
+    # An HTTP client abandons its query.
     with pytest.raises(TimeoutError):
         async with asyncio.timeout(0.5):
-            await cities.request("POST", "/query", {"sql": endless})
+            await cities.request("POST", "/query", {"sql": ENDLESS_SQL})
+
+    # The next query does not wait for it, nor for one that an RPC client abandons.
     listen = cities.node.config.node.listen
     server = await rpc.serve(cities.node, listen)
     try:
@@ -98,7 +106,7 @@ async def test_an_abandoned_query_ends(cities: Web) -> None:
             assert (await db.query("SELECT 1")).rows == [(1,)]
             with pytest.raises(TimeoutError):
                 async with asyncio.timeout(0.5):
-                    await db.query(endless)
+                    await db.query(ENDLESS_SQL)
             assert (await db.query("SELECT 1")).rows == [(1,)]
     finally:
         await server.close()

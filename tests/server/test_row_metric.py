@@ -1,4 +1,8 @@
-"""`neumann_total_entries` follows the counts of backups and of `stats`, and never returns to an older one."""
+"""The metric `neumann_total_entries` has the newest count of rows, and never returns to an older one.
+
+A node counts its rows only for a backup or for the operation `stats`. A second metric has the time of that
+count. `web.node` is a real node in this process (see conftest.py).
+"""
 
 import pytest
 
@@ -7,17 +11,20 @@ from tests.support.cluster import ONE_LEADER, Cluster
 
 pytestmark = pytest.mark.integration
 
-ROWS, TIME = "total_entries", "rows_counted_timestamp_seconds"
+ROWS = "total_entries"
+TIME = "rows_counted_timestamp_seconds"
 
 
 async def test_the_count_of_the_newest_state_is_exported(web, tmp_path):
-    node, repository = web.node, tmp_path / "repository"
+    node = web.node
+    repository = tmp_path / "repository"
     repository.mkdir()
     await web.request("PUT", "/kv/t/a", 1)
     old_snapshot = await node.admin.run("snapshot")
     await web.request("PUT", "/kv/t/b", 1)
-    assert not {ROWS, TIME} & node.gauges().keys()
+    assert not {ROWS, TIME} & node.gauges().keys(), "nothing has been counted yet"
 
+    # Each `stats` renews the time.
     await node.admin.run("stats")
     first = node.gauges()
     await node.admin.run("stats")
@@ -25,6 +32,7 @@ async def test_the_count_of_the_newest_state_is_exported(web, tmp_path):
     assert first[ROWS] == repeated[ROWS] == 2
     assert first[TIME] < repeated[TIME]
 
+    # A backup also counts.
     for key in "ab":
         await web.request("DELETE", f"/kv/t/{key}")
     await back_up(lambda name, inputs: node.admin.call(f"op.{name}", inputs), repository, "", "", None)
@@ -32,12 +40,14 @@ async def test_the_count_of_the_newest_state_is_exported(web, tmp_path):
     assert backed_up[ROWS] == 0
     assert repeated[TIME] < backed_up[TIME]
 
+    # Counting an older snapshot afterwards changes neither metric.
     assert (await node.counts.here(old_snapshot["id"]))["rows"] == 1
     assert (node.gauges()[ROWS], node.gauges()[TIME]) == (0, backed_up[TIME])
 
 
 def test_the_member_with_the_newest_count_has_the_rows_of_the_backup(tmp_path):
-    def sample(member):
+    def last_count(member):
+        """Return the (time, rows) of this member's last count."""
         lines = member.must_request("GET", "/metrics").splitlines()
         values = dict(line.rsplit(" ", 1) for line in lines if line.startswith("neumann_"))
         return float(values[f"neumann_{TIME}"]), float(values[f"neumann_{ROWS}"])
@@ -46,9 +56,12 @@ def test_the_member_with_the_newest_count_has_the_rows_of_the_backup(tmp_path):
     with Cluster(tmp_path, sections=ONE_LEADER) as cluster:
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
+
+        # All three members count one row. After its delete, only one of them counts for the backup.
         cluster["n1"].must_request("PUT", "/kv/t/a", 1)
         for member in cluster.members:
             member.must_request("GET", "/admin/stats")
         cluster["n1"].must_request("DELETE", "/kv/t/a")
         cluster["n1"].must_admin("backup", "--repo", tmp_path / "repository")
-        assert [rows for _, rows in sorted(map(sample, cluster.members))] == [1, 1, 0]
+
+        assert [rows for _, rows in sorted(map(last_count, cluster.members))] == [1, 1, 0]

@@ -1,4 +1,8 @@
-"""Errors that fail a running node."""
+"""An unexpected error in the node's own code ends the node, because its state may then be wrong.
+
+`watch_callbacks` installs the event loop's exception handler, as the server program does. The future
+`node.failed` gets the error that ended the node.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +30,7 @@ async def test_an_unhandled_error_ends_the_node(tmp_path: Path, monkeypatch: pyt
             raise AssertionError("what never happens")
 
         monkeypatch.setattr(node.replica.duties, "check", raises)
+
         await until(node.failed.done, "the node has ended")
         assert "what never happens" in str(node.failed.result())
         with pytest.raises(NeumannError):
@@ -36,8 +41,10 @@ async def test_an_unhandled_error_ends_the_node(tmp_path: Path, monkeypatch: pyt
 async def test_errors_in_other_callbacks_do_not_end_the_node(tmp_path: Path) -> None:
     async with one_node(config_of(tmp_path)) as node:
         watch_callbacks(node)
-        asyncio.get_running_loop().call_soon(int, "no number")
+
+        asyncio.get_running_loop().call_soon(int, "no number")  # raises ValueError outside the node's code
         await node.write(put("a"))
+
         assert not node.failed.done()
         asyncio.get_running_loop().set_exception_handler(None)
 
@@ -49,14 +56,16 @@ async def test_an_error_from_a_peers_message_ends_the_node(
     async with one_node(config_of(tmp_path)) as node:
         replica = node.replica
         assert replica is not None
-        own = replica.identity
+        identity = replica.identity
 
         def raises(*_: object) -> None:
             raise AssertionError("what never happens")
 
         monkeypatch.setattr(replica.raft, "step", raises)
+
         request = VoteRequest(1, 0, 0, True, False)
-        payload = encode(Envelope(own.cluster_id, own.timeline, "n2", b"s" * 16, request))
+        payload = encode(Envelope(identity.cluster_id, identity.timeline, "n2", b"s" * 16, request))
         with pytest.raises(AssertionError):
             node.replica.peers.on_message(payload, lambda _: None)
+
         assert "what never happens" in str(node.failed.result())

@@ -1,4 +1,8 @@
-"""A raw RPC connection."""
+"""A raw MessagePack-RPC connection, for tests that send what the real client never would.
+
+A request is (REQUEST, id, method, params), and a response is (RESPONSE, id, error, result). An error is None,
+or starts with its code and its message.
+"""
 
 from __future__ import annotations
 
@@ -9,18 +13,19 @@ from typing import Any
 from neumann.format import rpc
 
 RESPONSE_TIMEOUT_S = 10.0
+_CALL_ID = 7  # arbitrary
 
 
 class Wire:
-    """One connection, byte by byte."""
+    """One connection to a node's RPC port, which validates nothing that it sends."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader, self._writer = reader, writer
         self._unpacker = rpc.new_unpacker()
 
-    def send(self, *plain: object) -> None:
-        """Send these messages unchanged."""
-        self.send_bytes(b"".join(rpc.pack(one) for one in plain))
+    def send(self, *messages: object) -> None:
+        """Pack these messages and send them in one write."""
+        self.send_bytes(b"".join(rpc.pack(message) for message in messages))
 
     def send_bytes(self, data: bytes) -> None:
         self._writer.write(data)
@@ -37,7 +42,7 @@ class Wire:
             await self._writer.wait_closed()
 
     async def response(self) -> Any:
-        """The next message; None when the server has closed the connection."""
+        """Return the next message, or None if the server has closed the connection."""
         async with asyncio.timeout(RESPONSE_TIMEOUT_S):
             while True:
                 for message in self._unpacker:
@@ -51,9 +56,9 @@ class Wire:
                 self._unpacker.feed(data)
 
     async def request(self, method: object, params: object) -> Any:
-        """Send one request; returns (error, result)."""
-        self.send((rpc.REQUEST, 7, method, params))
+        """Send one request, and return the (error, result) of its response."""
+        self.send((rpc.REQUEST, _CALL_ID, method, params))
         response = await self.response()
         assert response is not None
-        assert response[:2] == (rpc.RESPONSE, 7)
+        assert response[:2] == (rpc.RESPONSE, _CALL_ID)
         return response[2:]
