@@ -1,4 +1,4 @@
-"""Counts the reads of a statement."""
+"""A view of a store that counts its reads, for the tests of what a SQL statement costs."""
 
 from __future__ import annotations
 
@@ -8,16 +8,22 @@ from neumann.storage.store.view import View
 
 
 class Counting(View):
-    """Counts the rows and lookups that a statement reads."""
+    """A view with the same rows as another, which counts how they are read.
+
+    Attributes:
+        rows: The number of rows that scans have read. A scan reads them in batches, called runs.
+        points: The number of lookups of a single key.
+    """
 
     def __init__(self, view: View) -> None:
         super().__init__(view._newest, view._frozen, view._tables)
-        self.rows = self.points = 0
+        self.rows = 0
+        self.points = 0
 
     def runs(self, *args: Any, **options: Any) -> Any:
-        for run_ in super().runs(*args, **options):
-            self.rows += len(run_.keys)
-            yield run_
+        for batch in super().runs(*args, **options):
+            self.rows += len(batch.keys)
+            yield batch
 
     def get(self, row: str) -> Any:
         self.points += 1

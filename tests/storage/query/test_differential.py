@@ -1,4 +1,13 @@
-"""Random statements give the same results as SQLite with the same rows in its own tables."""
+"""Differential tests: random statements give the same results as SQLite with the rows in its own tables.
+
+neumann runs SQL through SQLite's virtual tables, and adds its own shortcuts, such as key ranges and indexes.
+None of them may change a result. Each test builds the same rows twice: as a `view` of a real store, and in
+`sqlite`, a plain in-memory database that serves as the reference. It then compares the results of seeded
+random statements, often by `repr`, so that 5 differs from 5.0. A failure prints the statement.
+
+Two terms of SQLite recur. A column's *affinity* decides whether 5 equals '5', and a *collation* such as
+NOCASE decides which texts are equal. In the generators, a repeated choice is a more likely one.
+"""
 
 from __future__ import annotations
 
@@ -28,118 +37,122 @@ pytestmark = pytest.mark.integration
 
 FIELDS = ("a", "b", "c", "Long name")
 TABLES = ("cities", "other")
+
+# Keys and values whose comparison depends on affinity or collation, and extreme ones.
 KEYS = ["A", "a", "aa", "ab", "b", "B", "5", "05", "5.0", "9e1", "z", "é", "京", "𐍈", "a/b", "a'b", "%"]
-VALUES = [None, True, False, 0, 1, 5, -7, 2**62, 2.5, -0.5, math.inf, "", "5", "a", "A", "ab", "é", b"", b"5"]
-VALUES += [
-    5.0,
-    "05",
-    "5.0",
-    " 5",
-    "a ",
-    "B",
-    90,
-    "9e1",
-    2**62 + 1,
-    float(2**62),
-    "Inf",
-    "030",
-    30,
-    "x" * 3000,
-]
 KEYS += ["Inf", "a ", "2.5"]
-ALL = "SELECT * "
+VALUES = [None, True, False, 0, 1, 5, -7, 2**62, 2.5, -0.5, math.inf, "", "5", "a", "A", "ab", "é", b"", b"5"]
+VALUES += [5.0, "05", "5.0", " 5", "a ", "B", 90, "9e1", 2**62 + 1, float(2**62), "Inf", "030", 30]
+VALUES += ["x" * 3000]
+
+
+# --- single statements ----------------------------------------------------------------------------
 
 
 def quoted(name: str) -> str:
     return f'"{name}"'
 
 
-def both(
+def random_tables(
     rng: random.Random, directory: Path, rows: int = 40, indexed: bool = True
 ) -> tuple[View, apsw.Connection]:
-    """The same rows as tables of neumann and of SQLite.
+    """Fill TABLES with the same random rows in neumann and in SQLite, and return both.
 
     Before SQLite 3.55, a lookup in an index ignores the collation of `IN (SELECT ...)`. Statements that have
     one need `indexed=False` to get the right result from every version.
 
     The fields are untyped in SQLite. In neumann, a field is INTEGER if a statement reads only integers in it,
-    so a selective join can differ by design, as one does with seed 11 of `test_joins_and_subqueries`."""
-    state, peer = State(), apsw.Connection(":memory:")
+    so a selective join can differ by design, as one does with seed 11 of `test_joins_and_subqueries`.
+    """
+    state = State()
+    sqlite = apsw.Connection(":memory:")
     columns = ", ".join(f'"{field}"' for field in FIELDS)
     constraint, option = ("PRIMARY KEY", "WITHOUT ROWID") if indexed else ("", "")
+
     for table in TABLES:
-        peer.execute(
+        sqlite.execute(
             f"CREATE TABLE {table}(key TEXT {constraint} NOT NULL, revision INTEGER NOT NULL,"
             f" time TEXT NOT NULL, {columns}) {option}"
         )
+
         keys = rng.sample([*KEYS, *(f"{n:03}" for n in range(rows))], rows)
         records = []
         for number, key in enumerate(keys):
+            # The first row has every field, and the others lack some.
             value = {field: rng.choice(VALUES) for field in FIELDS if number == 0 or rng.random() < 0.8}
             state.put(table, key, value)
             revision = len(state.rows)
             time = time_text(revision * SECOND_NS, 9)
             records.append((key, revision, time, *(value.get(field) for field in FIELDS)))
+
         # Both must scan in key order, because the order decides whether UNION keeps 5 or 5.0.
-        peer.executemany(f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?, ?, ?)", sorted(records))
-    return state.view(directory, rng), peer
+        sqlite.executemany(f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?, ?, ?)", sorted(records))
+
+    return state.view(directory, rng), sqlite
 
 
-def literal(rng: random.Random) -> str:
+def random_literal(rng: random.Random) -> str:
     key = rng.choice([*KEYS, "", "~", "0", "030"]).replace("'", "''")
     return rng.choice([f"'{key}'"] * 6 + ["NULL", "5", "5.0", "x'61'", "-1", "1e400", "'a' || 'b'"])
 
 
-def operand(rng: random.Random, alias: str) -> str:
+def random_operand(rng: random.Random, alias: str) -> str:
     column = rng.choice(["key", "key", "key", "revision", "time", "a", "b", "c", '"long NAME"'])
     return f"{alias}.{column}" if rng.random() < 0.5 else column
 
 
-def condition(rng: random.Random, alias: str, depth: int = 0) -> str:
+def random_condition(rng: random.Random, alias: str, depth: int = 0) -> str:
+    """Return a random condition on the table `alias`, with AND, OR and NOT nested up to three deep."""
     if depth < 3 and rng.random() < 0.55:
-        parts = [condition(rng, alias, depth + 1) for _ in range(rng.randrange(1, 4))]
+        parts = [random_condition(rng, alias, depth + 1) for _ in range(rng.randrange(1, 4))]
         joined = f" {rng.choice(['AND', 'AND', 'OR'])} ".join(f"({part})" for part in parts)
         return f"NOT ({joined})" if rng.random() < 0.15 else joined
-    left = operand(rng, alias)
-    right = operand(rng, alias) if rng.random() < 0.3 else literal(rng)
+
+    left = random_operand(rng, alias)
+    right = random_operand(rng, alias) if rng.random() < 0.3 else random_literal(rng)
     if rng.random() < 0.2:
         left, right = right, left
-    some = ", ".join(literal(rng) for _ in range(rng.randrange(5)))
+    listed = ", ".join(random_literal(rng) for _ in range(rng.randrange(5)))
     comparison = rng.choice(["=", "=", "<", "<=", ">", ">=", "<>", "IS", "IS NOT"])
     return rng.choice(
         [
             *[f"{left} {comparison} {right}"] * 6,
-            f"{left} IN ({some})",
-            f"{left} BETWEEN {right} AND {literal(rng)}",
+            f"{left} IN ({listed})",
+            f"{left} BETWEEN {right} AND {random_literal(rng)}",
             f"{left} IS NULL",
             f"{left} LIKE '%a%'",
             f"{left} GLOB 'a*'",
             f"{left} COLLATE NOCASE {comparison} {right}",
-            f"{left} IN (SELECT a FROM other WHERE {operand(rng, 'other')} IS NOT NULL)",
+            f"{left} IN (SELECT a FROM other WHERE {random_operand(rng, 'other')} IS NOT NULL)",
             f"({alias}.key, {alias}.b) IN (SELECT a, b FROM other)",
         ]
     )
 
 
-def statement(rng: random.Random) -> tuple[str, bool]:
-    """(SQL, whether it determines the order of its rows)."""
-    where = condition(rng, "x")
+def random_statement(rng: random.Random) -> tuple[str, bool]:
+    """Return a random statement, and whether it determines the order of its rows."""
+    where = random_condition(rng, "x")
     table = rng.choice(TABLES)
     direction = rng.choice(["", "DESC", "ASC"])
     page = rng.choice(["", "LIMIT 3", "LIMIT 5 OFFSET 2"])
+
     match rng.randrange(8):
         case 0:
+            # Aggregates.
             return f"SELECT COUNT(*), MIN(key), MAX(key), COUNT(a) FROM {table} x WHERE {where}", True
         case 1:
             return f"SELECT a, COUNT(*), SUM(revision) FROM {table} x WHERE {where} GROUP BY a", False
         case 2:
+            # DISTINCT.
             column = rng.choice(["key", "b", "typeof(c)", "a, b"])
             return f"SELECT DISTINCT {column} FROM {table} x WHERE {where}", False
         case 3:
+            # A join.
             on = rng.choice(["x.key = y.key", "x.key = y.a", "x.key < y.key AND y.key < 'b'", "x.b = y.b"])
             outer = rng.choice(["JOIN", "LEFT JOIN"])
             return f"SELECT x.key, y.key, y.c FROM cities x {outer} other y ON {on} WHERE x.key > '05'", False
         case 4:
+            # An order that the keys do not give.
             order = rng.choice(["a", "b DESC", "key COLLATE NOCASE", "revision / 7"])
             return (
                 f"SELECT key, a FROM {table} x WHERE {where} ORDER BY {order}, key {direction} {page}",
@@ -148,10 +161,13 @@ def statement(rng: random.Random) -> tuple[str, bool]:
         case 5:
             return f"SELECT * FROM {table} x WHERE {where}", False
         case 6:
+            # A compound statement.
             return (
                 f"SELECT key FROM {table} x WHERE {where} UNION SELECT a FROM other ORDER BY 1 {direction}",
                 True,
             )
+
+    # The order of the keys, which needs no sort.
     order = rng.choice(["key", "key", "key, a"])
     return f"SELECT key, c, revision FROM {table} x WHERE {where} ORDER BY {order} {direction} {page}", True
 
@@ -159,37 +175,49 @@ def statement(rng: random.Random) -> tuple[str, bool]:
 @pytest.mark.parametrize("seed", [*range(3), *in_release("campaigns", range(3, 8))])
 def test_statements(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
-    view, peer = both(rng, tmp_path)
+    view, sqlite = random_tables(rng, tmp_path)
+
     nonempty = 0
     for _ in range(150):
-        sql, is_ordered = statement(rng)
+        sql, is_ordered = random_statement(rng)
         ours = run_query(view, sql)
-        if ALL in sql:  # its columns are in another order
+        if "SELECT * " in sql:  # neumann's columns are in another order, so name them for SQLite.
             sql = sql.replace("*", ", ".join(map(quoted, ours.columns)), 1)
-        actual, expected = list(map(repr, ours.rows)), list(map(repr, peer.execute(sql)))
-        assert actual == expected if is_ordered else Counter(actual) == Counter(expected), sql
+
+        actual = [repr(row) for row in ours.rows]
+        expected = [repr(row) for row in sqlite.execute(sql)]
+        if is_ordered:
+            assert actual == expected, sql
+        else:
+            assert Counter(actual) == Counter(expected), sql
         nonempty += bool(expected)
-    assert nonempty > 50
+
+    assert nonempty > 50, "too few statements returned rows"
 
 
-def term(rng, alias):
-    """A column in one of the forms that change affinity or collation."""
+# --- joins and subqueries -------------------------------------------------------------------------
+
+
+def random_column(rng, alias):
+    """Return a column of the table `alias`, often in a form that changes its affinity or collation."""
     column = f"{alias}.{rng.choice(['key', 'key', 'a', 'a', 'b', 'c', 'revision'])}"
-    forms = ["{} COLLATE NOCASE", "{} collate rtrim", "+{}", "({})", "lower({})", "{} + 0", "{} || ''"]
+    nocase = "{} COLLATE NOCASE"
+    forms = [nocase, "{} collate rtrim", "+{}", "({})", "lower({})", "{} + 0", "{} || ''"]
     forms += [f"CAST({{}} AS {kind})" for kind in ("TEXT", "INTEGER", "REAL", "NUMERIC", "BLOB")]
-    return rng.choice(["{}"] * 12 + forms[:1] * 2 + forms).format(column)
+    return rng.choice(["{}"] * 12 + [nocase] * 2 + forms).format(column)
 
 
-def link(rng, one, other):
-    """A condition between two tables."""
-    one, other = rng.sample([one, other], 2)
-    a, b, c, d = term(rng, one), term(rng, other), term(rng, one), term(rng, other)
+def join_condition(rng, left_alias, right_alias):
+    """Return a condition between the tables with these two aliases."""
+    left_alias, right_alias = rng.sample([left_alias, right_alias], 2)
+    a, b = random_column(rng, left_alias), random_column(rng, right_alias)
+    c, d = random_column(rng, left_alias), random_column(rng, right_alias)
     return rng.choice(
         [
             *[f"{a} = {b}"] * 6,
             f"{a} IS {b}",
             f"{a} = {b} AND {c} = {d}",
-            f"{a} = {b} AND {one}.key {rng.choice(['<', '>='])} {d}",
+            f"{a} = {b} AND {left_alias}.key {rng.choice(['<', '>='])} {d}",
             f"({a} = {b} OR {c} = {d})",
             f"({a}, {c}) {rng.choice(['=', 'IS', '>', '<='])} ({b}, {d})",
             f"{a} IN ({b}, {d})",
@@ -198,77 +226,97 @@ def link(rng, one, other):
     )
 
 
-def restriction(rng, alias):
-    """A condition on one table."""
-    a, b, c, d = term(rng, alias), term(rng, alias), term(rng, "s"), term(rng, "s")
-    one, two = literal(rng), literal(rng)
+def table_condition(rng, alias):
+    """Return a condition on the table `alias`. A subquery in it calls its own table `s`."""
+    a, b = random_column(rng, alias), random_column(rng, alias)
+    c, d = random_column(rng, "s"), random_column(rng, "s")
+    literal_1, literal_2 = random_literal(rng), random_literal(rng)
     return rng.choice(
         [
             *["1"] * 6,
-            f"{a} {rng.choice(['=', '>', '<=', 'IS'])} {one}",
-            f"{alias}.key < {one} || x'ff'",
+            f"{a} {rng.choice(['=', '>', '<=', 'IS'])} {literal_1}",
+            f"{alias}.key < {literal_1} || x'ff'",
             f"{a} {rng.choice(['', 'NOT'])} IN (SELECT {c} FROM other s)",
             f"{a} IN (SELECT {c} FROM other s UNION SELECT {d} FROM cities s)",
             f"{a} IN (SELECT v FROM (SELECT {c} AS v FROM other s))",
-            f"{a} IN (VALUES ({one} COLLATE NOCASE))",
-            f"{a} IN ({one} COLLATE NOCASE{rng.choice(['', ', ' + two])})",
-            f"({a} = {one} COLLATE NOCASE OR {a} = {two} COLLATE NOCASE)",
+            f"{a} IN (VALUES ({literal_1} COLLATE NOCASE))",
+            f"{a} IN ({literal_1} COLLATE NOCASE{rng.choice(['', ', ' + literal_2])})",
+            f"({a} = {literal_1} COLLATE NOCASE OR {a} = {literal_2} COLLATE NOCASE)",
             f"({a}, {b}) IN (SELECT {c}, {d} FROM cities s)",
             f"({a}, 1) /* ) */ IN (SELECT {c}, 1 FROM other s){rng.choice(['', ' + 1', ' IS NULL'])}",
             f"(({a}, 1)) IN pairs",
             f"{a} IN folded",
             f"{a} LIKE 'a%'",
-            f"{rng.choice(['', 'NOT'])} EXISTS (SELECT 1 FROM other s WHERE {link(rng, alias, 's')})",
-            f"(SELECT COUNT(*) FROM cities s WHERE {link(rng, alias, 's')}) = 1",
+            f"{rng.choice(['', 'NOT'])} EXISTS"
+            f" (SELECT 1 FROM other s WHERE {join_condition(rng, alias, 's')})",
+            f"(SELECT COUNT(*) FROM cities s WHERE {join_condition(rng, alias, 's')}) = 1",
         ]
     )
 
 
-def join(rng):
-    """A statement that determines the order of its rows."""
+def random_join(rng):
+    """Return a random statement with joins or subqueries, which determines the order of its rows."""
     kinds = ["JOIN", "JOIN", "LEFT JOIN", "LEFT JOIN", "CROSS JOIN", "RIGHT JOIN", "FULL JOIN"]
-    kind, table, direction = rng.choice(kinds), rng.choice(TABLES), rng.choice(["", "DESC"])
-    where = f"WHERE {restriction(rng, 'x')}"
+    kind = rng.choice(kinds)
+    table = rng.choice(TABLES)
+    direction = rng.choice(["", "DESC"])
+    where = f"WHERE {table_condition(rng, 'x')}"
     page = rng.choice(["", "", "LIMIT 7", "LIMIT 9 OFFSET 3"])
+    # `pairs` and `folded` are for conditions of the form `IN table`.
     start = "WITH pairs AS (SELECT CAST(a AS INTEGER), 1 FROM other),"
     start += " folded AS (SELECT a COLLATE NOCASE FROM other) SELECT"
+
     match rng.randrange(8):
         case 0:
+            # A join on columns of the same name.
             shared = rng.choice(["a", "b", "a, b", "key", '"Long name"'])
             inner = f"(SELECT {shared}, revision AS r FROM other)"
             tables = rng.choice([f"NATURAL {kind} {inner}", f"{kind} {inner} USING ({shared})"])
             return f"{start} x.revision, r FROM cities x {tables} {where} ORDER BY 1, 2 {page}"
         case 1:
-            first = f"SELECT y.key FROM other y WHERE {link(rng, 'x', 'y')} ORDER BY y.key {direction}"
+            # A correlated subquery as a column.
+            first = (
+                f"SELECT y.key FROM other y WHERE {join_condition(rng, 'x', 'y')} ORDER BY y.key {direction}"
+            )
             return f"{start} x.key, ({first}) FROM {table} x {where} ORDER BY x.key {page}"
         case 2:
-            tables = f"{kind} other y ON {link(rng, 'x', 'y')}"
-            tables += f" {rng.choice(kinds)} {table} z ON {link(rng, rng.choice('xy'), 'z')}"
+            # Three tables.
+            tables = f"{kind} other y ON {join_condition(rng, 'x', 'y')}"
+            tables += f" {rng.choice(kinds)} {table} z ON {join_condition(rng, rng.choice('xy'), 'z')}"
             return (
                 f"{start} COUNT(*), SUM(x.revision * y.revision + z.revision) FROM cities x {tables} {where}"
             )
         case 3:
-            return f"{start} x.key FROM {table} x {where} AND {restriction(rng, 'x')} ORDER BY 1 {direction}"
-    tables = f"cities x {kind} {table} y ON {link(rng, 'x', 'y')} {where} AND {restriction(rng, 'y')}"
+            # One table with two conditions.
+            return (
+                f"{start} x.key FROM {table} x {where} AND {table_condition(rng, 'x')} ORDER BY 1 {direction}"
+            )
+
+    # Two tables, in half of all cases.
+    tables = f"cities x {kind} {table} y ON {join_condition(rng, 'x', 'y')}"
+    tables += f" {where} AND {table_condition(rng, 'y')}"
     return f"{start} x.key, y.key, y.c, y.time FROM {tables} ORDER BY x.key {direction}, y.key {page}"
 
 
 @pytest.mark.parametrize("seed", [0, *in_release("campaigns", range(1, 4)), 13])
 def test_joins_and_subqueries(tmp_path, seed):
     rng = random.Random(seed)
-    view, peer = both(rng, tmp_path, rows=18, indexed=False)
+    view, sqlite = random_tables(rng, tmp_path, rows=18, indexed=False)
+
     nonempty = 0
     for _ in range(150):
-        sql = join(rng)
-        expected = list(peer.execute(sql))
+        sql = random_join(rng)
+        expected = list(sqlite.execute(sql))
         assert repr(run_query(view, sql).rows) == repr(expected), sql
         nonempty += bool(expected)
-    assert nonempty > 50
+
+    assert nonempty > 50, "too few statements returned rows"
 
 
-def emptiness(rng):
-    """A condition on `x` with a list, a subquery or a table that is empty, always or for some rows."""
-    left, selected = rng.choice(["x.key", "x.key", term(rng, "x")]), term(rng, "s")
+def empty_in_condition(rng):
+    """Return a condition on `x` with a list, a subquery or a table that is empty, always or for some rows."""
+    left = rng.choice(["x.key", "x.key", random_column(rng, "x")])
+    selected = random_column(rng, "s")
     values = rng.choice(
         [
             "",
@@ -276,7 +324,7 @@ def emptiness(rng):
             "SELECT value FROM json_each('[]')",
             f"SELECT {selected} FROM vacant s",
             f"SELECT {selected} FROM other s WHERE s.a = 'absent'",
-            f"SELECT {selected} FROM other s WHERE {link(rng, 'y', 's')}",
+            f"SELECT {selected} FROM other s WHERE {join_condition(rng, 'y', 's')}",
         ]
     )
     return f"{left} {rng.choice(['IN', 'IN', 'IN', 'NOT IN'])} ({values})"
@@ -285,24 +333,31 @@ def emptiness(rng):
 @pytest.mark.parametrize("seed", range(4))
 def test_empty_tables_subqueries_and_lists(tmp_path, seed):
     rng = random.Random(seed)
-    view, peer = both(rng, tmp_path, rows=12, indexed=False)
-    peer.execute("CREATE TABLE vacant AS SELECT * FROM other WHERE 0")
+    view, sqlite = random_tables(rng, tmp_path, rows=12, indexed=False)
+    sqlite.execute("CREATE TABLE vacant AS SELECT * FROM other WHERE 0")
+
     nonempty = 0
     for _ in range(40):
         outer, inner = rng.choices([*TABLES, "vacant"], [3, 3, 1], k=2)
         kind = rng.choice(["", "LEFT", "LEFT", "CROSS", "FULL"])
-        sql = f"SELECT y.key, x.key FROM {outer} y {kind} JOIN {inner} x ON {emptiness(rng)}"
+        sql = f"SELECT y.key, x.key FROM {outer} y {kind} JOIN {inner} x ON {empty_in_condition(rng)}"
         if rng.random() < 0.5:  # An empty IN changes how the other ones of its statement run.
-            sql += f" UNION ALL SELECT key, 1 FROM cities WHERE key IN (SELECT {term(rng, 's')} FROM other s)"
+            selected = random_column(rng, "s")
+            sql += f" UNION ALL SELECT key, 1 FROM cities WHERE key IN (SELECT {selected} FROM other s)"
         sql += f" ORDER BY 1 {rng.choice(['', 'DESC'])}, 2"
-        expected = list(peer.execute(sql))
+
+        expected = list(sqlite.execute(sql))
+        # An empty table has no fields from which neumann could learn its columns, so a model names them.
         assert run_with(view, sql, models={"vacant": FIELDS}).rows == expected, sql
         nonempty += bool(expected)
-    assert nonempty > 10
+
+    assert nonempty > 10, "too few statements returned rows"
 
 
 def test_an_empty_subquery_causes_no_scan(tmp_path):
-    view = Counting(both(random.Random(1), tmp_path, rows=500)[0])
+    plain_view, _ = random_tables(random.Random(1), tmp_path, rows=500)
+    view = Counting(plain_view)
+
     assert rows_of(view, "SELECT key FROM cities WHERE key IN (SELECT value FROM json_each('[]'))") == []
     assert view.rows < 100
 
@@ -311,78 +366,71 @@ def test_an_empty_subquery_causes_no_scan(tmp_path):
     "values", ["SELECT n", "(SELECT n)", "VALUES (n)", "n", "n, 'b'", "'A' COLLATE NOCASE"]
 )
 def test_a_collation_that_reaches_in_through_an_alias(tmp_path, values):
-    view, peer = both(random.Random(3), tmp_path, indexed=False)
-    assert rows_of(view, "SELECT key FROM cities WHERE lower(key) = 'a'") == [("A",), ("a",)]
+    view, sqlite = random_tables(random.Random(3), tmp_path, indexed=False)
+    assert rows_of(view, "SELECT key FROM cities WHERE lower(key) = 'a'") == [("A",), ("a",)], (
+        "both spellings must exist"
+    )
+
     sql = f"SELECT key, 'A' COLLATE NOCASE AS n FROM cities WHERE key IN ({values}) ORDER BY key"
-    assert rows_of(view, sql) == list(peer.execute(sql))
+    assert rows_of(view, sql) == list(sqlite.execute(sql))
 
 
-TEXTS = ["paid", "PAID", "Paid ", "paid  ", "unpaid", "pai", "", " ", "É", "é", "a", "value", "x" * 300]
-TEXTS += [
-    "a\0b",
-    "A\0c",
-    "5",
-    " 5 ",
-    "5.0",
-    "+5",
-    "5.",
-    ".5",
-    "5e0",
-    "5\0",
-    "-7",
-    "1",
-    "Inf",
-    "-Inf",
-    "1.0e+20",
+# --- filters on text, which neumann applies to the packed bytes of a row --------------------------
+
+SPELLINGS_OF_PAID = ["paid", "PAID", "Paid ", "paid  ", "unpaid", "pai"]
+TEXTS = [
+    *SPELLINGS_OF_PAID,
+    *("", " ", "É", "é", "a", "value", "x" * 300, "a\0b", "A\0c"),
+    # These look like values of other types.
+    *("5", " 5 ", "5.0", "+5", "5.", ".5", "5e0", "5\0", "-7", "1", "Inf", "-Inf", "1.0e+20"),
+    *("2026-01-02", "e", "-", "true", "null"),
 ]
-TEXTS += ["2026-01-02", "e", "-", "true", "null"]
-NESTED = [
-    ["paid"],
-    [1, 2],
-    [],
-    {},
-    {"a": "paid"},
-    {1: "é"},
-    msgpack.Timestamp(5),
-    msgpack.ExtType(3, b"paid"),
-]
+NESTED = [["paid"], [1, 2], [], {}, {"a": "paid"}, {1: "é"}]
+NESTED += [msgpack.Timestamp(5), msgpack.ExtType(3, b"paid")]
 OTHERS = [None, True, 5, 5.0, 0.5, -7, 1e20, math.inf, -math.inf, b"paid", b"", b"\xff"]
 
 
 def as_cell(value):
-    is_nested = any(value is one for one in NESTED)
+    """Return the value as SQL sees it: JSON text if it is nested, and otherwise unchanged."""
+    is_nested = any(value is nested for nested in NESTED)
     return json.dumps(plain(value), ensure_ascii=False, separators=(",", ":")) if is_nested else value
 
 
-def searched_tables(rng, directory):
-    """Every kind of value in each field and as a whole row, in neumann and in SQLite."""
-    state, peer = State(), apsw.Connection(":memory:")
-    peer.execute("CREATE TABLE t(key TEXT NOT NULL, a, b, value)")
+def table_with_every_value(rng, directory):
+    """Build `t` in neumann and in SQLite, with every kind of value in each field and as a whole row."""
+    state = State()
+    sqlite = apsw.Connection(":memory:")
+    sqlite.execute("CREATE TABLE t(key TEXT NOT NULL, a, b, value)")
+
     values = [*TEXTS, *NESTED, *OTHERS]
     rows = [{"a": a, rng.choice("bB"): rng.choice([a, rng.choice(values)])} for a in values * 2]
     rows += [{"b": "paid"}, *(value for value in values if not isinstance(value, dict))]
+
     for number, row in enumerate(rows):
-        key = f"{number * 37 % 1000:03}"
+        key = f"{number * 37 % 1000:03}"  # scatters the rows over the range of keys
         state.put("t", key, row)
         fields = {name.lower(): row[name] for name in row} if isinstance(row, dict) else {"value": row}
         cells = [as_cell(fields.get(name)) for name in ("a", "b", "value")]
-        peer.execute("INSERT INTO t VALUES (?, ?, ?, ?)", (key, *cells))
-    return state.view(directory, rng), peer
+        sqlite.execute("INSERT INTO t VALUES (?, ?, ?, ?)", (key, *cells))
+    return state.view(directory, rng), sqlite
 
 
-def search(rng, params):
-    """A condition that compares a field with constants. Appends its parameters."""
+def text_condition(rng, params):
+    """Return a condition that compares a field with constants, and append its parameters to `params`."""
 
     def constant():
-        value = as_cell(rng.choice(rng.choice([TEXTS[:6], TEXTS, TEXTS, NESTED, OTHERS])))
+        value = as_cell(rng.choice(rng.choice([SPELLINGS_OF_PAID, TEXTS, TEXTS, NESTED, OTHERS])))
         if isinstance(value, str) and "\0" not in value and rng.random() < 0.5:
             return f"'{value}'"
+
         params.append(value)
         forms = ["CAST({} AS TEXT)", "CAST({} AS NUMERIC)", "{} COLLATE NOCASE", "{} COLLATE RTRIM"]
         return rng.choice(["{}"] * 6 + forms).format(f"?{len(params)}")
 
     field = rng.choice(["x.a", "x.a", "x.b", "x.value"])
     field += rng.choice(["", "", "", " COLLATE NOCASE", " COLLATE rtrim"])
+
+    # In these forms, {f} is the field, and each {} a constant.
     forms = ["{f} = {}", "{f} = {}", "{} = {f}", "{f} IS {}", "{f} IS NOT {}", "{f} IN ({}, {})"]
     forms += ["{f} IN ({}, {}, {})", "{f} NOT IN ({}, {})", "({f} = {} OR {f} = {})", "({f}, 1) = ({}, 1)"]
     forms += ["{f} IN (SELECT {})", "{f} IN (VALUES ({}), ({}))", "({f}, 1) IN (VALUES ({}, 1), ({}, 1))"]
@@ -395,17 +443,16 @@ def search(rng, params):
 @pytest.mark.parametrize("seed", [0, *in_release("campaigns", [1])])
 def test_filters_on_text(tmp_path, seed):
     rng = random.Random(seed)
-    view, peer = searched_tables(rng, tmp_path)
+    view, sqlite = table_with_every_value(rng, tmp_path)
+
     nonempty = 0
     for _ in range(200):
         params = []
-        where = search(rng, params)
+        where = text_condition(rng, params)
         if rng.random() < 0.3:
-            where += f" {rng.choice(['AND', 'OR'])} {search(rng, params)}"
-        kind, on = (
-            rng.choice(["LEFT", "RIGHT", "CROSS", ""]),
-            rng.choice(["= y.a", "IS y.b", "IN (y.a, y.b)"]),
-        )
+            where += f" {rng.choice(['AND', 'OR'])} {text_condition(rng, params)}"
+        kind = rng.choice(["LEFT", "RIGHT", "CROSS", ""])
+        on = rng.choice(["= y.a", "IS y.b", "IN (y.a, y.b)"])
         sql = rng.choice(
             [
                 *[f"SELECT x.key FROM t x WHERE {where} ORDER BY 1"] * 4,
@@ -415,16 +462,18 @@ def test_filters_on_text(tmp_path, seed):
                 " ORDER BY 1, 2",
             ]
         )
-        expected = list(peer.execute(sql, params))
+
+        expected = list(sqlite.execute(sql, params))
         assert repr(rows_of(view, sql, params)) == repr(expected), (sql, params)
         nonempty += bool(expected)
-    assert nonempty > 100
+
+    assert nonempty > 100, "too few statements returned rows"
 
 
 @pytest.mark.parametrize("column", ["x.a", "x.key"])
 def test_collations_in_the_sides_of_or(tmp_path, column):
     """Older versions of SQLite turn such an OR into an IN with one collation."""
-    view, peer = both(random.Random(3), tmp_path, indexed=False)
+    view, sqlite = random_tables(random.Random(3), tmp_path, indexed=False)
     for where in (
         "{0} = 'AB' COLLATE NOCASE OR {0} = 'Z' COLLATE NOCASE",
         "{0} COLLATE NOCASE = 'AB' OR {0} = 'z'",
@@ -432,43 +481,54 @@ def test_collations_in_the_sides_of_or(tmp_path, column):
         "{0} COLLATE NOCASE = y.a OR {0} = y.b",
     ):
         sql = f"SELECT y.key, x.key FROM other y LEFT JOIN cities x ON {where.format(column)} ORDER BY 1, 2"
-        assert rows_of(view, sql) == list(peer.execute(sql)), sql
+        assert rows_of(view, sql) == list(sqlite.execute(sql)), sql
 
 
+# --- aged tables, whose fields have come and gone over time ---------------------------------------
+
+# Values for one row of a field that otherwise has only integers.
 ODD_VALUES = ["2", "02", 2.0, 2.5, 2, "x", b"2", True]
 
 
 def aged_tables(rng, directory, odd=None):
-    """Older rows lack some fields. With `odd`, one row of `cities` has that value in `a`.
+    """Build TABLES in neumann and in SQLite, such that a field may be missing in the first or last rows.
 
-    In SQLite, a column is INTEGER if it holds only integers."""
-    state, peer = State(), apsw.Connection(":memory:")
+    The field `a` has integers. With `odd`, one row of `cities` has that value in `a`. In SQLite, a column is
+    INTEGER if it holds only integers.
+    """
+    state = State()
+    sqlite = apsw.Connection(":memory:")
     for table in TABLES:
         rows = {key: {} for key in sorted(map(str, range(20)))}
         for field in FIELDS:
             kind = int if field == "a" else rng.choice([int, int, str, "x{}".format])
-            for row in list(rows.values())[rng.choice([0, 3, 12]) : rng.choice([20, 20, 17])]:
+            start = rng.choice([0, 3, 12])
+            stop = rng.choice([20, 20, 17])
+            for row in list(rows.values())[start:stop]:
                 row[field] = kind(rng.randrange(12)) if rng.random() < 0.9 else None
         if odd is not None and table == "cities":
             rows[rng.choice(["0", "9", *rng.sample(list(rows), 2)])]["a"] = odd
-        columns = [
-            quoted(field) + " INTEGER" * all(isinstance(row.get(field), int | None) for row in rows.values())
-            for field in FIELDS
-        ]
-        peer.execute(f"CREATE TABLE {table}(key TEXT NOT NULL, {', '.join(columns)})")
+
+        columns = []
+        for field in FIELDS:
+            has_only_integers = all(isinstance(row.get(field), int | None) for row in rows.values())
+            columns.append(f"{quoted(field)} INTEGER" if has_only_integers else quoted(field))
+        sqlite.execute(f"CREATE TABLE {table}(key TEXT NOT NULL, {', '.join(columns)})")
         for key, row in rows.items():
             state.put(table, key, row)
-            peer.execute(f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?)", (key, *map(row.get, FIELDS)))
-    return state.view(directory, rng), peer
+            sqlite.execute(f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?)", (key, *map(row.get, FIELDS)))
+    return state.view(directory, rng), sqlite
 
 
 def constant(rng):
+    """Return a small number as an integer, a float or a text."""
     return rng.choice(["{}", "{}", "'{}'", "'{}'", "'0{}'", "{}.0", "'x{}'"]).format(rng.randrange(12))
 
 
-def report(rng):
-    """A statement that reads `x.a` in every row that could match, if it names that field."""
-    x, y = rng.choice(["x.a", "x.a", "x.b", "x.c"]), rng.choice(["y.key", "y.key", "y.a", "y.b"])
+def random_report(rng):
+    """Return a statement that reads `x.a` in every row that could match, if it names that field."""
+    x = rng.choice(["x.a", "x.a", "x.b", "x.c"])
+    y = rng.choice(["y.key", "y.key", "y.a", "y.b"])
     return rng.choice(
         [
             f"SELECT x.key FROM cities x WHERE {x} {rng.choice(['=', '=', '>', '<>'])} {constant(rng)}",
@@ -480,99 +540,122 @@ def report(rng):
     )
 
 
-def compares_text_with_number(peer, sql):
-    """For a statement of `report`."""
+def compares_text_with_number(sqlite, sql):
+    """Return whether a statement from `random_report` compares a field that has text with a number."""
     compared = re.search(r"x\.(\w) (?:[=<>]+ |IN \((?:'\w+', )?)\d", sql)
-    return bool(compared) and ("text",) in list(peer.execute(f"SELECT typeof({compared[1]}) FROM cities"))
+    if not compared:
+        return False
+    return ("text",) in list(sqlite.execute(f"SELECT typeof({compared[1]}) FROM cities"))
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_aged_tables(tmp_path, seed):
     """If an odd text or float changes how the integers of its field compare, there is a warning."""
-    rng, odd = random.Random(seed), [None, "2", 2.5, "x"][seed % 4]
-    view, peer = aged_tables(rng, tmp_path, odd)
+    rng = random.Random(seed)
+    odd = [None, "2", 2.5, "x"][seed % 4]
+    view, sqlite = aged_tables(rng, tmp_path, odd)
+
+    # A second reference has `a` as INTEGER despite the odd value, as the author of a statement would expect.
     numeric = apsw.Connection(":memory:")
-    for table, declaration in list(peer.execute("SELECT name, sql FROM sqlite_schema")):
+    for table, declaration in list(sqlite.execute("SELECT name, sql FROM sqlite_schema")):
         numeric.execute(declaration.replace('"a",', '"a" INTEGER,'))
         numeric.executemany(
-            f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?)", peer.execute(f"SELECT * FROM {table}")
+            f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?)", sqlite.execute(f"SELECT * FROM {table}")
         )
+
     for _ in range(50):
-        sql = report(rng)
+        sql = random_report(rng)
         result = run_query(view, sql)
-        assert Counter(result.rows) == Counter(peer.execute(sql)), sql
+        assert Counter(result.rows) == Counter(sqlite.execute(sql)), sql
+
         if odd is None or "x.a" not in sql:
-            assert len(warnings_of(result)) == compares_text_with_number(peer, sql), sql
+            assert len(warnings_of(result)) == compares_text_with_number(sqlite, sql), sql
         elif Counter(result.rows) != Counter(numeric.execute(sql)):
             assert warnings_of(result), sql
 
 
-def filtered(rng):
-    """Equalities among other conditions, mostly in no defined order."""
+# --- indexes, which are compared with neumann's own scans -----------------------------------------
+
+
+def random_lookup(rng):
+    """Return a statement with equalities that an index can serve, mostly without a defined order."""
 
     def equality(alias):
         return f"{alias}.{rng.choice('aabc')} = {constant(rng)}"
 
     on = f"x.{rng.choice(['a', 'a', 'b', 'key'])} = y.{rng.choice(['key', 'key', 'a', 'c'])}"
-    more = rng.choice(["1", "1", "x.revision % 2", "x.key > '15'", "x.c IS NOT NULL"])
-    end = rng.choice(["", "", "LIMIT 1", "ORDER BY x.key DESC", "ORDER BY x.c LIMIT 2"])
+    other_condition = rng.choice(["1", "1", "x.revision % 2", "x.key > '15'", "x.c IS NOT NULL"])
+    order_and_limit = rng.choice(["", "", "LIMIT 1", "ORDER BY x.key DESC", "ORDER BY x.c LIMIT 2"])
     chosen = rng.choice([f"y.c = {constant(rng)}", equality("y"), "y.key = '2'", "y.key IN ('2', '3')"])
     kind = rng.choice(["", "", "", "LEFT", "CROSS"])
     return rng.choice(
         [
-            f"SELECT x.key FROM cities x WHERE {more} AND {equality('x')} {end}",
-            f"SELECT x.key FROM cities x WHERE {equality('x')} OR {equality('x')} {end}",
-            f"SELECT x.key, y.key FROM other y {kind} JOIN cities x ON {on} WHERE {chosen} AND {more} {end}",
-            f"SELECT x.key, y.key FROM cities x, other y WHERE {on} AND {chosen} AND {more} {end}",
-            f"SELECT y.key FROM other y WHERE EXISTS (SELECT 1 FROM cities x WHERE {more} AND {on})",
+            f"SELECT x.key FROM cities x WHERE {other_condition} AND {equality('x')} {order_and_limit}",
+            f"SELECT x.key FROM cities x WHERE {equality('x')} OR {equality('x')} {order_and_limit}",
+            f"SELECT x.key, y.key FROM other y {kind} JOIN cities x ON {on}"
+            f" WHERE {chosen} AND {other_condition} {order_and_limit}",
+            "SELECT x.key, y.key FROM cities x, other y"
+            f" WHERE {on} AND {chosen} AND {other_condition} {order_and_limit}",
+            "SELECT y.key FROM other y"
+            f" WHERE EXISTS (SELECT 1 FROM cities x WHERE {other_condition} AND {on})",
         ]
     )
 
 
-def compare_with_scans(rng, view, tables, names, statements):
-    """Indexes of any kind change neither the rows nor their order."""
+def assert_indexes_match_scans(rng, view, tables, names, statements):
+    """Assert that random indexes on these fields change neither the rows of a statement nor their order."""
 
-    def field(name):
-        plain = Field((name,), rng.choice(["plain"] * 6 + list(KINDS)))
-        return rng.choice([plain, plain.with_default(2), plain._replace(names=(name, "c"))])
+    def random_field(name):
+        simple = Field((name,), rng.choice(["plain"] * 6 + list(KINDS)))
+        return rng.choice([simple, simple.with_default(2), simple._replace(names=(name, "c"))])
 
-    indexed = [*([name] for name in names), rng.sample(names, 2)]
-    built = [(table, index_of(view, table, *map(field, some))) for table in tables for some in indexed]
-    used = 0
+    # Each table gets one index for each field, and one on two fields.
+    indexed_names = [*([name] for name in names), rng.sample(names, 2)]
+    built = [
+        (table, index_of(view, table, *map(random_field, index_names)))
+        for table in tables
+        for index_names in indexed_names
+    ]
+
+    statements_with_index = 0
     for sql, params in statements:
+        # Offer most of the indexes, some with limits so low that the statement falls back to a scan.
         indexes = [IndexCopy(table, entries, []) for table, entries in built if rng.random() < 0.8]
         for index in indexes:
             index.candidates_max, index.budget = rng.choice([(3, 10), (1000, 30), (1000, 10_000)])
-        assert repr(run_with(view, sql, params, indexes=indexes)) == repr(run_with(view, sql, params)), (
-            sql,
-            params,
-        )
-        used += any(index.is_used for index in indexes)
-    assert used > len(statements) / 10
+
+        with_indexes = run_with(view, sql, params, indexes=indexes)
+        with_scans = run_with(view, sql, params)
+        assert repr(with_indexes) == repr(with_scans), (sql, params)
+        statements_with_index += any(index.is_used for index in indexes)
+
+    assert statements_with_index > len(statements) / 10
 
 
 @pytest.mark.parametrize("seed", range(len(ODD_VALUES)))
 def test_indexes_on_aged_tables(tmp_path, seed):
     rng = random.Random(seed)
     view, _ = aged_tables(rng, tmp_path, ODD_VALUES[seed % len(ODD_VALUES)])
-    statements = [(rng.choice([report, filtered, filtered])(rng), ()) for _ in range(60)]
-    compare_with_scans(rng, view, TABLES, "abc", statements)
+    statements = [(rng.choice([random_report, random_lookup, random_lookup])(rng), ()) for _ in range(60)]
+
+    assert_indexes_match_scans(rng, view, TABLES, "abc", statements)
 
 
 @pytest.mark.parametrize("seed", range(1))
 def test_indexes_in_joins_and_subqueries(tmp_path, seed):
     rng = random.Random(seed)
-    view, _ = both(rng, tmp_path, rows=18)
-    compare_with_scans(rng, view, TABLES, "abc", [(join(rng), ()) for _ in range(100)])
+    view, _ = random_tables(rng, tmp_path, rows=18)
+    assert_indexes_match_scans(rng, view, TABLES, "abc", [(random_join(rng), ()) for _ in range(100)])
 
 
 @pytest.mark.parametrize("seed", range(2))
 def test_indexes_on_every_kind_of_value(tmp_path, seed):
     rng = random.Random(seed)
-    view, _ = searched_tables(rng, tmp_path)
+    view, _ = table_with_every_value(rng, tmp_path)
     statements = []
     for _ in range(150):
         params = []
-        where = " AND ".join(search(rng, params) for _ in range(rng.choice([1, 1, 2])))
+        where = " AND ".join(text_condition(rng, params) for _ in range(rng.choice([1, 1, 2])))
         statements.append((f"SELECT x.key FROM t x WHERE {where}", params))
-    compare_with_scans(rng, view, ["t"], ["a", "b", "value"], statements)
+
+    assert_indexes_match_scans(rng, view, ["t"], ["a", "b", "value"], statements)

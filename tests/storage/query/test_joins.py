@@ -1,4 +1,8 @@
-"""What a join costs, in rows read from the store and in values decoded."""
+"""What a SQL join costs, in rows read from the store and in values decoded, and how it compares types.
+
+`State` builds a real store, and `rows_of` runs a statement on a view of it. `Counting` wraps a view: its
+`rows` counts the rows that scans have read, and its `points` the lookups of a single key.
+"""
 
 import resource
 
@@ -11,10 +15,13 @@ from tests.storage.query.counting import Counting
 from tests.support.query_state import State, rows_of, run_query
 
 ROWS = 600
+# Five passes over both tables of a join. A nested loop would need ROWS * ROWS.
+LINEAR_COST_MAX = 5 * 2 * ROWS
 
 
 @pytest.fixture(scope="module")
 def shop(tmp_path_factory):
+    """A view of users, orders and items with ROWS rows each. Order n belongs to user n and item n."""
     state = State()
     for n in range(ROWS):
         state.put("users", f"{n}", {"id": n, "mail": f"U{n}@x", "kind": "a"})
@@ -23,9 +30,24 @@ def shop(tmp_path_factory):
     return state.view(tmp_path_factory.mktemp("shop"))
 
 
+@pytest.fixture
+def decoded(monkeypatch):
+    """A list that gets each stored value that a statement decodes."""
+    values = []
+    real_unpack = columns.unpack_value
+
+    def recording_unpack(packed):
+        values.append(packed)
+        return real_unpack(packed)
+
+    monkeypatch.setattr(columns, "unpack_value", recording_unpack)
+    return values
+
+
 @pytest.mark.parametrize(
     "tables",
     [
+        # Each kind of join.
         "orders o JOIN users u ON u.id = o.id",
         "orders o LEFT JOIN users u ON u.id IS o.id",
         "orders o RIGHT JOIN users u ON u.id = o.id",
@@ -33,6 +55,7 @@ def shop(tmp_path_factory):
         "orders o JOIN users u USING (id)",
         "orders o NATURAL JOIN (SELECT id FROM users)",
         "orders o, users u WHERE u.kind = :kind AND o.state = 'Open' AND u.id = o.id",
+        # Conditions with expressions, collations and further terms.
         "orders o LEFT JOIN users u ON u.key = o.id + 0",
         "orders o LEFT JOIN users u ON u.key = o.user COLLATE NOCASE",
         "orders o LEFT JOIN users u ON u.mail = o.mail COLLATE NOCASE",
@@ -43,20 +66,22 @@ def shop(tmp_path_factory):
         "orders o JOIN users u ON u.id = o.id AND u.key < o.key",
         "orders o JOIN users u ON u.id = o.id WHERE o.key >= 'o' AND o.key < 'o' || x'ff'",
         "orders o JOIN users u ON u.id = o.id OR u.mail = o.mail",
+        # Correlated subqueries.
         "orders o WHERE EXISTS (SELECT 1 FROM users u WHERE u.id = o.id)",
         "orders o WHERE (SELECT COUNT(*) FROM users u WHERE u.id = o.id) = 1",
+        # Three tables, and filters with IN.
         "users u, items i, orders o WHERE u.kind = :kind AND i.kind = :kind"
         " AND o.id = u.id AND o.item = i.item",
         "orders o LEFT JOIN users u ON u.key = o.user WHERE lower(o.state) IN ('open', 'new') AND u.id >= 0",
         "orders o JOIN users u ON u.id = o.id WHERE (o.state, u.kind) IN (VALUES ('Open', 'a'), ('b', 'c'))",
     ],
 )
-def test_an_equality_join_is_linear(shop, tables, monkeypatch):
-    view, decoded, unpack = Counting(shop), [], columns.unpack_value
-    monkeypatch.setattr(columns, "unpack_value", lambda packed: decoded.append(1) or unpack(packed))
+def test_an_equality_join_is_linear(shop, tables, decoded):
+    view = Counting(shop)
+
     assert rows_of(view, f"SELECT COUNT(*) FROM {tables}", {"kind": "a"}) == [(ROWS,)]
-    assert view.rows + view.points <= 5 * 2 * ROWS
-    assert len(decoded) <= 5 * 2 * ROWS
+    assert view.rows + view.points <= LINEAR_COST_MAX
+    assert len(decoded) <= LINEAR_COST_MAX
 
 
 @pytest.mark.parametrize(
@@ -68,8 +93,10 @@ def test_an_equality_join_is_linear(shop, tables, monkeypatch):
     ],
 )
 def test_another_in_leaves_lookups_alone(shop, where):
+    """A second IN in the statement does not turn the lookups of two orders and two users into scans."""
     view = Counting(shop)
     sql = f"SELECT u.key FROM orders o JOIN users u ON u.key = o.user WHERE o.key IN ('o1', 'o2') AND {where}"
+
     assert rows_of(view, sql) == [("1",), ("2",)]
     assert view.points == 4
     assert view.rows < ROWS
@@ -89,28 +116,30 @@ def test_another_in_leaves_lookups_alone(shop, where):
         "chosen.id < 2 AND other.id IS NOT NULL",
     ],
 )
-def test_a_join_starts_with_the_filtered_table(shop, tables, where, monkeypatch):
-    decoded = []
-    unpack = columns.unpack_value
-    monkeypatch.setattr(columns, "unpack_value", lambda packed: decoded.append(1) or unpack(packed))
+def test_a_join_starts_with_the_filtered_table(shop, tables, where, decoded):
+    """All users have the same kind, so each of the two chosen ones matches every other."""
     sql = f"SELECT COUNT(*) FROM {tables} ON other.kind = chosen.kind WHERE {where}"
+
     assert rows_of(shop, sql) == [(2 * ROWS,)]
-    assert len(decoded) <= 5 * 2 * ROWS
+    assert len(decoded) <= LINEAR_COST_MAX
 
 
 def test_short_scans_do_not_index_a_whole_table(shop):
     view = Counting(shop)
     on = "u.key > o.user AND u.key < o.user || '1' AND u.kind = 'a'"
     sql = f"SELECT u.key FROM orders o LEFT JOIN users u ON {on} WHERE o.key IN ('o11', 'o12', 'o13')"
+
     assert rows_of(view, sql) == [("110",), ("120",), ("130",)]
     assert view.rows < ROWS
 
 
 def test_an_index_refuses_no_row_that_the_statement_skips(tmp_path):
+    """Row "a" has an integer that is too large for SQL. Only a statement that reads that row is refused."""
     state = State()
     for key, number in {"a": 2**64 - 1, "b": 1, "c": 2, "d": 2}.items():
         state.put("t", key, {"n": number})
     view = state.view(tmp_path)
+
     sql = "SELECT COUNT(*) FROM t x JOIN t y ON x.n = y.n WHERE x.key > 'a'"
     assert rows_of(view, f"{sql} AND y.key > 'a'") == [(5,)]
     with pytest.raises(BadInput):
@@ -121,8 +150,11 @@ def test_an_index_refuses_no_row_that_the_statement_skips(tmp_path):
     "where", ["id = 1 OR id = 10", "id = ?1 OR item = 1 OR mail = 'x'", "id = 10 OR key < 'o10'"]
 )
 def test_or_needs_one_scan(shop, where):
-    sql, params = f"SELECT key FROM orders WHERE {where}", [10] * where.count("?")
-    whole, page = Counting(shop), Counting(shop)
+    sql = f"SELECT key FROM orders WHERE {where}"
+    params = [10] * where.count("?")
+    whole = Counting(shop)
+    page = Counting(shop)
+
     assert rows_of(whole, sql, params)[-2:] == [("o1",), ("o10",)]
     assert len(rows_of(page, f"{sql} ORDER BY key LIMIT 2", params)) == 2
     assert whole.rows < 2 * ROWS
@@ -130,16 +162,20 @@ def test_or_needs_one_scan(shop, where):
 
 
 def test_a_field_that_using_misses_is_pointed_out(tmp_path):
+    """The built-in column `time` hides the field "time", which SQL calls `_time`."""
     state = State()
     state.put("a", "1", {"time": 5})
     state.put("b", "1", {"time": 5})
     view = state.view(tmp_path)
-    missed, meant = (
-        run_query(view, f"SELECT COUNT(*) FROM a JOIN b USING ({name})") for name in ("time", "_time")
-    )
-    assert (missed.rows, len(warnings_of(missed))) == ([(0,)], 2)
-    assert repr(missed) == repr(meant._replace(rows=[(0,)]))
-    assert (meant.rows, warnings_of(meant)) == ([(1,)], [])
+
+    on_column = run_query(view, "SELECT COUNT(*) FROM a JOIN b USING (time)")
+    on_field = run_query(view, "SELECT COUNT(*) FROM a JOIN b USING (_time)")
+
+    assert on_column.rows == [(0,)]
+    assert len(warnings_of(on_column)) == 2  # one for each table
+    assert on_field.rows == [(1,)]
+    assert warnings_of(on_field) == []
+    assert repr(on_column) == repr(on_field._replace(rows=[(0,)])), "warnings are not part of the repr"
 
 
 @pytest.mark.integration
@@ -148,17 +184,22 @@ def test_a_join_needs_no_temporary_file(tmp_path):
     for n in range(2000):  # more than SQLite's cache holds
         state.put("t", f"{n:04}", {"n": n, "text": "x" * 1900})
     view = state.view(tmp_path)
+
     sql = "SELECT y.key FROM t x LEFT JOIN t y ON y.n = x.n + 1 WHERE x.key < '0003'"
+
+    # With a file size limit of 0, any write to a temporary file fails.
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
     try:
         rows = rows_of(view, sql)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
     assert rows == [("0001",), ("0002",), ("0003",)]
 
 
 def posts_by(authors, directory):
+    """Return a counting view of the users "0" to "299", and of one post for each of these authors."""
     state = State()
     for number in range(300):
         state.put("users", str(number), {"name": f"user {number}"})
@@ -167,20 +208,25 @@ def posts_by(authors, directory):
     return Counting(state.view(directory))
 
 
-@pytest.mark.parametrize("anonymous", [0, 500])
-def test_an_integer_field_joins_with_keys(tmp_path, anonymous):
-    view = posts_by([*[None] * anonymous, 1, None, 2, 999], tmp_path)
+@pytest.mark.parametrize("leading_nulls", [0, 500])
+def test_an_integer_field_joins_with_keys(tmp_path, leading_nulls):
+    """Keys are text. A field with only integers still matches them, also after many rows with NULL."""
+    view = posts_by([*[None] * leading_nulls, 1, None, 2, 999], tmp_path)
+
     for sql in (
         "SELECT users.key FROM posts JOIN users ON users.key = posts.author ORDER BY 1",
         "SELECT key FROM users WHERE key IN (SELECT AUTHOR FROM posts)",
         "WITH p(k, r, t, a) AS (SELECT * FROM posts) SELECT key FROM users JOIN p ON key = a ORDER BY 1",
     ):
         assert rows_of(view, sql) == [("1",), ("2",)], sql
+
     assert rows_of(view, "SELECT author FROM posts WHERE author NOT IN (SELECT key FROM users)") == [(999,)]
 
 
 def test_a_row_that_a_join_rejects_does_not_decide_the_type_of_a_field(tmp_path):
+    """`author = '7'` holds for the integer 7 only while the statement reads no text in that field."""
     view = posts_by([7, 8, "other"], tmp_path)
+
     sql = "SELECT p.author = '7' FROM posts p JOIN users u ON u.key = '1' AND p.key + 0 < ? ORDER BY p.key"
     assert rows_of(view, sql, [2]) == [(1,), (0,)]
     assert rows_of(view, sql, [3]) == [(0,), (0,), (0,)]
@@ -189,16 +235,19 @@ def test_a_row_that_a_join_rejects_does_not_decide_the_type_of_a_field(tmp_path)
 def test_a_field_with_another_type_keeps_its_values_apart(tmp_path):
     view = posts_by([None, 7, "007", "7", 7.0], tmp_path)
     assert rows_of(view, "SELECT key FROM posts WHERE author = '007'") == [("0002",)]
+
     copied = "WITH p AS MATERIALIZED (SELECT author FROM posts) SELECT typeof(author) FROM p"
     assert [kind for (kind,) in rows_of(view, copied)] == ["null", "integer", "text", "text", "real"]
 
 
-@pytest.mark.parametrize("first", [None, 1, "1"])
-def test_finding_the_type_of_a_field_takes_no_scan(tmp_path, first):
-    view = posts_by([first, *[None] * 3000, "5", 6], tmp_path)
+@pytest.mark.parametrize("first_author", [None, 1, "1"])
+def test_finding_the_type_of_a_field_takes_no_scan(tmp_path, first_author):
+    view = posts_by([first_author, *[None] * 3000, "5", 6], tmp_path)
+
     assert rows_of(view, "SELECT author FROM posts WHERE key = '3002'") == [(6,)]
     joined = "SELECT u.name FROM posts p JOIN users u ON u.key = p.author WHERE p.key = '3001'"
     assert rows_of(view, joined) == [("user 5",)]
     assert view.rows < 1000
+
     rows_of(view, "SELECT * FROM posts WHERE key > '3000' AND author > 0")
     assert view.rows < 4000, "a second run does not collect the columns again"

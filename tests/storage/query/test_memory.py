@@ -16,9 +16,9 @@ from tests.support.query_state import State, run_query
 @pytest.mark.parametrize(
     "sql",
     [
-        "SELECT * FROM cities",
-        "SELECT a.key FROM cities a JOIN cities b ON a.country = b.country",
-        "SELECT missing(key) FROM cities",
+        pytest.param("SELECT * FROM cities", id="scan"),
+        pytest.param("SELECT a.key FROM cities a JOIN cities b ON a.country = b.country", id="join"),
+        pytest.param("SELECT missing(key) FROM cities", id="error"),
     ],
 )
 def test_a_statement_releases_its_view(tmp_path: Path, sql: str) -> None:
@@ -28,6 +28,7 @@ def test_a_statement_releases_its_view(tmp_path: Path, sql: str) -> None:
         state.put("cities", str(number), {"country": number % 7})
     view = state.view(tmp_path)
     released = weakref.ref(view)
+
     gc.disable()
     try:
         with suppress(BadInput):

@@ -1,4 +1,8 @@
-"""What a statement reads before it runs, to find its tables and columns."""
+"""What a SQL statement reads before it runs, to find its tables and columns.
+
+Tables have no schema, so a statement must look at rows to learn its columns. `State` builds a real store with
+table files, and `rows_of` runs a statement on a view of it.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +26,22 @@ def test_a_repeated_statement_for_one_row_reads_no_table_file(
     for number in range(1, 300):
         state.put("orders", f"{number:03}", {"in_every_row": number, "not_in_the_first": number})
     view = state.view(tmp_path)
-    reads, pread = [], os.pread
+
+    reads = []
+    real_pread = os.pread
 
     def counted_pread(*arguments: Any) -> bytes:
         reads.append(arguments)
-        return pread(*arguments)
+        return real_pread(*arguments)
 
     monkeypatch.setattr(os, "pread", counted_pread)
+
+    # The first runs fill the cache.
     sql = f"SELECT {field} FROM orders WHERE key = ?"
     for _ in range(3):
         rows_of(view, sql, ["200"])
     assert reads
+
     reads.clear()
     assert rows_of(view, sql, ["200"]) == [(200,)]
     assert reads == []
@@ -43,17 +52,21 @@ def test_a_repeated_statement_for_one_row_reads_no_table_file(
     ["T", "'T'", "[T]", "main.T", "((T))", "/* t */ T", "(SELECT 1), T", "(SELECT 1) JOIN T"],
 )
 def test_a_table_is_found_wherever_it_can_be_named(tmp_path: Path, source: str) -> None:
-    """With two tables that differ only in case, the search for a missed table could not choose."""
+    """The tables differ only in case, so the fallback that ignores case cannot hide a missed name."""
     state = State()
     state.put("T", "upper", 1)
     state.put("t", "lower", 1)
+
     assert rows_of(state.view(tmp_path), f"SELECT key FROM {source}") == [("upper",)]
 
 
-@pytest.mark.parametrize("start", ["", "\N{BYTE ORDER MARK}"])
+@pytest.mark.parametrize(
+    "start", [pytest.param("", id="plain"), pytest.param("\N{BYTE ORDER MARK}", id="after a byte order mark")]
+)
 def test_a_conditional_drop_of_an_existing_table_is_refused(tmp_path: Path, start: str) -> None:
     """Bug: SQLite was not given the table, so the statement reported success and left every row."""
     state = State()
     state.put("orders", "1", 1)
+
     with pytest.raises(BadInput):
         rows_of(state.view(tmp_path), f"{start}DROP TABLE IF EXISTS orders")

@@ -1,4 +1,11 @@
-"""One statement over a real store: its columns and cells, what it costs, its limits and its refusals."""
+"""One SQL statement over a real store: its columns and cells, what it costs, its limits and its refusals.
+
+A table has no schema. Its columns are key, revision and time, and then the fields of its rows. A value that
+is not a map of fields is in the column `value`. SQL ignores the case of names, but stored names do not.
+
+`State` collects rows, whose revisions are 1, 2, ..., and `state.view` builds a store of them. `run_query`
+returns a statement's (columns, rows, index), and `rows_of` only its rows.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +35,7 @@ CITIES = {
 
 @pytest.fixture
 def view(tmp_path: Path) -> View:
+    """A view of a store whose only table is CITIES."""
     state = State()
     for key, value in CITIES.items():
         state.put("cities", key, value)
@@ -45,14 +53,17 @@ def test_the_columns_of_a_table(view: View) -> None:
         ("berlin", 1, "1970-01-01T00:00:01.000000000Z", "Berlin", "DE", 3_426_354, None),
     ]
     assert result.index == INDEX
-    assert run_query(view, "SELECT nickname FROM cities WHERE NAME = 'Ulm'")[:2] == (
-        ["Nickname"],
-        [("the spire",)],
-    )
+
+    # A column is found in any case, and its header has the stored spelling.
+    nickname = run_query(view, "SELECT nickname FROM cities WHERE NAME = 'Ulm'")
+    assert nickname.columns == ["Nickname"]
+    assert nickname.rows == [("the spire",)]
+
     assert run_query(view, "SELECT name FROM cities WHERE 0") == (["name"], [], INDEX)
 
 
 def test_cells(tmp_path: Path) -> None:
+    # Each stored value, and the cell that SQL gets for it. A nested value becomes JSON text.
     cells: list[tuple[Any, Any]] = [
         (None, None),
         (True, 1),
@@ -66,15 +77,20 @@ def test_cells(tmp_path: Path) -> None:
         ({"é": True}, '{"é":true}'),
         ({1: 2}, '{"$map":[[1,2]]}'),
     ]
+
+    # Store each value as a field in "t", and as a whole row in "plain" unless it would be a map of fields.
     state = State()
-    for number, (value, _) in enumerate(cells):
+    cells_of_plain = []
+    for number, (value, cell) in enumerate(cells):
         state.put("t", f"{number:02}", {"field": value})
-        if not isinstance(value, dict) or 1 in value:
+        is_map_of_fields = isinstance(value, dict) and all(isinstance(name, str) for name in value)
+        if not is_map_of_fields:
             state.put("plain", f"{number:02}", value)
+            cells_of_plain.append((cell,))
     view = state.view(tmp_path)
+
     assert rows_of(view, "SELECT field FROM t ORDER BY key") == [(cell,) for _, cell in cells]
-    plain = [(cell,) for value, cell in cells if not isinstance(value, dict) or 1 in value]
-    assert rows_of(view, "SELECT value FROM plain ORDER BY key") == plain
+    assert rows_of(view, "SELECT value FROM plain ORDER BY key") == cells_of_plain
     assert rows_of(view, "SELECT field ->> '$[2].a.$bytes' FROM t WHERE key = '08'") == [("eA==",)]
 
 
@@ -85,6 +101,8 @@ def test_fields_whose_names_are_taken_or_odd(tmp_path: Path) -> None:
     state.put("odd table", "c", {"name": 9, "value": 10})
     state.put("odd table", "d", 11)
     view = state.view(tmp_path)
+
+    # A reserved or empty name gets an underscore, and a name with NUL gets no column.
     result = run_query(view, 'SELECT * FROM "odd table" ORDER BY key')
     assert result.columns == [
         *("key", "revision", "time", "_key", "_Time", "_", 'with "quotes"', "*", "select", "Name", "value")
@@ -95,20 +113,25 @@ def test_fields_whose_names_are_taken_or_odd(tmp_path: Path) -> None:
         (None, None, None, None, None, None, 9, 10),
         (None, None, None, None, None, None, None, 11),
     ]
+
+    # Each column can be selected by name. This statement lists all fields but "*".
     named = 'SELECT _key, _time, "_", "with ""quotes""", [select], NAME, value FROM "odd table" ORDER BY key'
-    assert rows_of(view, named) == [row[3:7] + row[8:] for row in result.rows]
+    star = result.columns.index("*")
+    assert rows_of(view, named) == [row[3:star] + row[star + 1 :] for row in result.rows]
 
 
 def test_names_are_resolved_as_if_all_fields_were_known(tmp_path: Path) -> None:
-    """A word that is no field must not hide an alias, or a column of the outer query."""
+    """A word that is not a field of a table must not hide an alias, or a column of the outer query."""
     state = State()
     state.put("cities", "ulm", {"name": "Ulm", "outer": 1})
     state.put("lists", "x", {"entry": 1})
     view = state.view(tmp_path)
+
     assert rows_of(view, "SELECT name AS entry FROM cities WHERE entry = 'Ulm'") == [("Ulm",)]
     assert rows_of(view, "SELECT (SELECT name FROM lists) FROM cities") == [("Ulm",)]
     assert rows_of(view, "SELECT name, entry FROM cities, lists") == [("Ulm", 1)]
     assert rows_of(view, "SELECT 'entry', name FROM cities") == [("entry", "Ulm")]
+
     with pytest.raises(BadInput, match="ambiguous column name: key"):
         run_query(view, "SELECT key FROM cities, lists")
     with pytest.raises(BadInput, match="no such column: entry; cities has key, revision, time, name, outer"):
@@ -120,8 +143,11 @@ def test_a_table_with_more_fields_than_sql_has_columns(tmp_path: Path) -> None:
     for number in range(0, COLUMNS_MAX + 10, 10):
         state.put("wide", f"{number:05}", {f"f{n}": n for n in range(number, number + 10)})
     view = state.view(tmp_path)
+
     with pytest.raises(BadInput, match=f"wide .*{COLUMNS_MAX + 10} .*{COLUMNS_MAX}"):
         run_query(view, "SELECT * FROM wide")
+
+    # Statements that name only a few columns still work.
     assert rows_of(view, f"SELECT f{COLUMNS_MAX} FROM wide WHERE f{COLUMNS_MAX} > 0") == [(COLUMNS_MAX,)]
     assert rows_of(view, "SELECT COUNT(*) FROM wide") == [(COLUMNS_MAX // 10 + 1,)]
 
@@ -131,6 +157,10 @@ def test_a_table_with_more_fields_than_sql_has_columns(tmp_path: Path) -> None:
 
 @pytest.fixture
 def many(tmp_path: Path) -> Counting:
+    """A view with 2,000 rows in "many", each naming the next one's key.
+
+    It counts the rows that scans read (`rows`), and the lookups of a single key (`points`).
+    """
     state = State()
     for number in range(2000):
         state.put("many", f"{number:04}", {"n": number, "next": f"{(number + 1) % 2000:04}"})
@@ -155,12 +185,16 @@ def many(tmp_path: Path) -> Counting:
 def test_comparisons_of_the_key_are_pushed_down(
     many: Counting, sql: str, expected: list[Any], points_max: int, rows_max: int
 ) -> None:
+    """A condition on the key limits what is read. The bounds allow for batches, and for the search for
+    columns.
+    """
     assert rows_of(many, sql) == expected
     assert many.points <= points_max
     assert many.rows <= rows_max
 
 
 def test_the_order_of_the_key_costs_no_sort(many: Counting) -> None:
+    """SQLite's plan mentions a temporary B-TREE if it has to sort."""
     for order in ("key", "key DESC", "key, n"):
         plan = str(rows_of(many, f"EXPLAIN QUERY PLAN SELECT * FROM many ORDER BY {order}"))
         assert "B-TREE" not in plan
@@ -186,10 +220,10 @@ def test_rows_are_bounded(many: Counting) -> None:
 
 
 def test_bytes_are_bounded(view: View) -> None:
+    sql_for_21_rows = " UNION ALL ".join(["SELECT key FROM cities"] * 7)
     with pytest.raises(TooLarge, match="bytes in 16 rows"):
-        run_query(
-            view, f"SELECT zeroblob(1048576) FROM ({' UNION ALL '.join(['SELECT key FROM cities'] * 7)})"
-        )
+        run_query(view, f"SELECT zeroblob(1048576) FROM ({sql_for_21_rows})")  # 1 MiB in each
+
     with pytest.raises(TooLarge, match="too big"):
         run_query(view, "SELECT LENGTH(randomblob(1000000000))")
 
@@ -197,21 +231,25 @@ def test_bytes_are_bounded(view: View) -> None:
 @pytest.mark.parametrize(
     "sql",
     [
-        "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n",
-        "SELECT COUNT(*) FROM many a, many b, many c",
-        "SELECT * FROM many",
-        "SELECT missing FROM many",
+        pytest.param(
+            "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n",
+            id="endless recursion",
+        ),
+        pytest.param("SELECT COUNT(*) FROM many a, many b, many c", id="huge join"),
+        pytest.param("SELECT * FROM many", id="plain scan"),
+        pytest.param("SELECT missing FROM many", id="search for a column"),
     ],
 )
 def test_a_check_ends_a_query_wherever_it_is(many: Counting, sql: str) -> None:
+    """A statement calls `check` regularly, which enforces the time limit by raising."""
     calls = itertools.count(1)
 
-    def soon_over() -> None:
+    def raise_at_third_call() -> None:
         if next(calls) == 3:
             raise TooLarge("time is over")
 
     with pytest.raises(TooLarge, match="time is over"):
-        run(many, INDEX, sql, (), rows_max=10_000, check=soon_over)
+        run(many, INDEX, sql, (), rows_max=10_000, check=raise_at_third_call)
 
 
 def test_a_value_that_is_nested_deeply(tmp_path: Path) -> None:
@@ -221,21 +259,26 @@ def test_a_value_that_is_nested_deeply(tmp_path: Path) -> None:
     for _ in range(1000):
         value = [value]
     state.put("t", "deep", {"field": value, "other": 2})
-    deep, shallow = rows_of(state.view(tmp_path), "SELECT field, other FROM t ORDER BY key")
-    assert deep[1] == 2
+
+    (deep_field, deep_other), shallow = rows_of(
+        state.view(tmp_path), "SELECT field, other FROM t ORDER BY key"
+    )
+
+    assert '{"$msgpack":"' in str(deep_field)
+    assert deep_other == 2
     assert shallow == ("[1]", 1)
-    assert '{"$msgpack":"' in str(deep[0])
 
 
 def test_an_integer_that_sql_lacks_is_refused_and_not_rounded(tmp_path: Path) -> None:
     state = State()
     state.put("t", "k", {"id": 2**64 - 1, "ids": [2**64 - 1], "other": 1})
     view = state.view(tmp_path)
+
     with pytest.raises(BadInput, match="18446744073709551615"):
         run_query(view, "SELECT id FROM t")
     with pytest.raises(BadInput, match="beyond the 64 bits"):
         run_query(view, "SELECT other FROM t WHERE id > 1")
-    assert rows_of(view, "SELECT ids, other FROM t") == [("[18446744073709551615]", 1)]
+    assert rows_of(view, "SELECT ids, other FROM t") == [("[18446744073709551615]", 1)]  # exact in JSON
 
 
 # --- refusals -------------------------------------------------------------------------------------
@@ -244,6 +287,7 @@ def test_an_integer_that_sql_lacks_is_refused_and_not_rounded(tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("sql", "message"),
     [
+        # Mistakes in the statement.
         ("SELECT COUNT(*) FROM ...", "write a table's name in place of ...; tables here: cities"),
         ("SELECT * FROM towns", "there is no table towns; tables here: cities"),
         ("SELECT populaton FROM cities", "no such column: populaton; cities has key, revision, time, name"),
@@ -255,6 +299,7 @@ def test_an_integer_that_sql_lacks_is_refused_and_not_rounded(tmp_path: Path) ->
         ("SELECT ?", "bindings"),
         ("SELECT nonsense(1)", "no such function: nonsense"),
         ('SELECT * FROM cities WHERE name = "Ulm"', "single-quotes"),
+        # Anything but reading the stored rows.
         ("DELETE FROM cities", "may not be modified"),
         ("UPDATE cities SET name = 'x'", "may not be modified"),
         ("INSERT INTO cities VALUES ('x')", "reads rows and does nothing else"),
@@ -268,6 +313,7 @@ def test_an_integer_that_sql_lacks_is_refused_and_not_rounded(tmp_path: Path) ->
         ("SELECT name FROM sqlite_master", "reads rows and does nothing else; tables here: cities"),
         ("BEGIN", "reads rows and does nothing else"),
         ("SELECT load_extension('x')", "not authorized"),
+        # Text that SQLite cannot take.
         ("SELECT '\ud800'", "is not valid Unicode text"),
         ("SELECT 1\0", "has a NUL in it"),
     ],
@@ -278,7 +324,7 @@ def test_refusals(view: View, sql: str, message: str) -> None:
     assert message in str(refused.value)
 
 
-def test_a_comment_behind_the_statement_is_none(view: View) -> None:
+def test_a_comment_after_the_statement_is_not_a_second_statement(view: View) -> None:
     assert rows_of(view, "SELECT 1; -- done\n /* really */ ;") == [(1,)]
 
 
@@ -292,9 +338,13 @@ def test_tables_that_differ_only_in_case(tmp_path: Path) -> None:
     for table in ("Cities", "cities", "other"):
         state.put(table, "ulm", {"name": table})
     view = state.view(tmp_path)
+
+    # An inexact spelling is refused if it fits two tables, and accepted if it fits one.
     with pytest.raises(BadInput, match="Cities, cities"):
         run_query(view, "SELECT COUNT(*) FROM CITIES")
+
     assert rows_of(view, "SELECT COUNT(*) FROM OTHER") == [(1,)]
+    # An exact spelling selects its table, even with both in one statement.
     assert rows_of(view, "SELECT revision FROM cities") == [(2,)]
     assert rows_of(view, 'SELECT revision FROM "Cities"') == [(1,)]
     both = "SELECT cities.revision, Cities.revision FROM cities, Cities WHERE cities.key = 'ulm'"
@@ -305,16 +355,16 @@ def test_tables_that_differ_only_in_case(tmp_path: Path) -> None:
 def test_tables_whose_names_sql_reads_otherwise(tmp_path: Path) -> None:
     """Bug: after `FROM a.b` with a table of that name, the query ran for ever, and all later ones waited. A
     table with the name of one of SQLite's was always empty."""
-    state, odd = (
-        State(),
-        ["a.b", "main.c", "sqlite_master", "Sqlite_Schema", "x;y", 'q"r', "select", "[s]", "Ä"],
-    )
-    for table in odd:
+    state = State()
+    odd_names = ["a.b", "main.c", "sqlite_master", "Sqlite_Schema", "x;y", 'q"r', "select", "[s]", "Ä"]
+    for table in odd_names:
         state.put(table, "k", {"name": table})
     view = state.view(tmp_path)
-    for table in odd:
+
+    for table in odd_names:
         quoted = table.replace('"', '""')
         assert rows_of(view, f'SELECT name FROM "{quoted}"') == [(table,)]
+
     for table in ("a.b", "main.c"):
         with pytest.raises(BadInput, match=f'{table} needs quotes; write "{table}"'):
             run_query(view, f"SELECT name FROM {table}")
@@ -327,14 +377,20 @@ def test_fields_that_differ_only_in_case(tmp_path: Path) -> None:
     state.put("t", "b", {"Name": 2, "name": 3})
     state.put("t", "c", {"name": 4})
     view = state.view(tmp_path)
+
     result = run_query(view, "SELECT * FROM t ORDER BY key")
     assert result.columns[3:] == ["Name", "name", "other"]
     assert [row[3:] for row in result.rows] == [(1, None, 0), (2, 3, None), (None, 4, None)]
+
+    # An exact spelling selects its field.
     assert rows_of(view, "SELECT name FROM t WHERE key = 'b'") == [(3,)]
     assert rows_of(view, "SELECT Name FROM t WHERE key = 'b'") == [(2,)]
     both = run_query(view, "SELECT Name, \"name\", 'name' FROM t WHERE key = 'b' AND name > 0 -- name")
-    assert both[:2] == (["Name", "name", "'name'"], [(2, 3, "name")])
+    assert both.columns == ["Name", "name", "'name'"]
+    assert both.rows == [(2, 3, "name")]
     assert rows_of(view, "SELECT name, * FROM t WHERE key = 'b'")[0][0] == 3
+
+    # A third spelling reads whichever of the two a row has.
     assert rows_of(view, "SELECT NAME FROM t WHERE key <> 'b' ORDER BY key") == [(1,), (4,)]
 
 
@@ -344,6 +400,7 @@ def test_other_tables_cost_nothing(tmp_path: Path) -> None:
     for number in range(300):
         state.put(f"t{number}", "k", number)
     view = Counting(state.view(tmp_path))
+
     assert rows_of(view, "SELECT value FROM t7") == [(7,)]
     assert view.rows < 20
 
@@ -375,16 +432,20 @@ def test_a_corrupt_table_file_is_reported(tmp_path: Path) -> None:
     for number in range(100):
         state.put("t", f"{number:03}", {"n": number})
     view = state.view(tmp_path)
+
+    # Flip one bit near the start of each table file.
     for path in tmp_path.glob("*.table"):
         content = bytearray(path.read_bytes())
         content[30] ^= 1
         path.write_bytes(content)
+
     with pytest.raises(Corrupt):
         run_query(view, "SELECT COUNT(*) FROM t")
 
 
 @pytest.mark.integration
 def test_without_apsw_the_error_names_the_extra() -> None:
+    """apsw, the binding of SQLite, is an optional dependency. The program makes its import fail."""
     program = (
         "import sys; sys.modules['apsw'] = None\n"
         "from neumann.storage.query.statement import run\n"
@@ -392,20 +453,23 @@ def test_without_apsw_the_error_names_the_extra() -> None:
         "try: run(View({}, (), ()), 0, 'SELECT 1', (), rows_max=1, check=lambda: None)\n"
         "except Exception as error: print(type(error).__name__, error)\n"
     )
+
     out = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
     assert out == "NeumannError apsw is not installed; in the clone of neumann, run: pip install '.[sql]'\n"
     assert NeumannError.exit_code == 1
 
 
 def test_a_deleted_row_is_in_no_result() -> None:
-    rows = {row_key("t", "a"): (pack_value({}), 1, 1), row_key("t", "b"): (None, 2, 2)}
+    rows = {row_key("t", "a"): (pack_value({}), 1, 1), row_key("t", "b"): (None, 2, 2)}  # None: deleted
     view = View(rows, (), ())
+
     assert rows_of(view, "SELECT key FROM t") == rows_of(view, "SELECT key FROM t WHERE key > ''") == [("a",)]
     assert rows_of(view, "SELECT key FROM t WHERE key = 'b'") == []
     assert run(view, 2, "SELECT 1", (), rows_max=1, check=nothing).index == 2
 
 
 def test_text_that_is_not_utf_8(view):
+    """Cutting "Zürich" inside its "ü" gives such text. A statement may compare it, but not return it."""
     assert rows_of(view, "SELECT key FROM cities WHERE key >= 'p' AND key < 'p' || x'ff'") == [("paris",)]
     assert rows_of(view, "SELECT key FROM cities WHERE name = printf('%.2s', 'Zürich')") == []
     assert rows_of(view, "SELECT CAST(printf('%.2s', 'Zürich') AS BLOB)") == [(b"Z\xc3",)]
@@ -415,8 +479,12 @@ def test_text_that_is_not_utf_8(view):
 
 
 def test_a_column_is_named_as_it_was_written(view):
+    """neumann rewrites an IN with a row value before SQLite runs it, which must not show in the header."""
     column = "(key, 1) IN (SELECT 'ulm', 1)"
-    assert run_query(view, f"SELECT {column} FROM cities WHERE key = 'ulm'")[:2] == ([column], [(1,)])
+    result = run_query(view, f"SELECT {column} FROM cities WHERE key = 'ulm'")
+    assert result.columns == [column]
+    assert result.rows == [(1,)]
+
     assert run_query(view, "SELECT (1, 2) IN (SELECT 1, 2)").columns == ["(1, 2) IN (SELECT 1, 2)"]
     assert run_query(view, f"SELECT {column} FROM cities WHERE{column}AND 1").rows == [(1,)]
 
@@ -434,8 +502,12 @@ def test_a_column_is_named_as_it_was_written(view):
     ],
 )
 def test_a_hidden_field_is_pointed_out(tmp_path, sql, hidden):
+    """A built-in column hides a field of its name. A warning ends with the name that reaches the field."""
     state = State()
     state.put("events", "1", {"what": "login", "key": "its own", "nested": {"revision": 1}})
     state.put("events", "2", {"what": "logout", "Time": "2020"})
     state.put("other", "1", {"what": "time"})
-    assert [warning.split()[-1] for warning in warnings_of(run_query(state.view(tmp_path), sql))] == hidden
+
+    warnings = warnings_of(run_query(state.view(tmp_path), sql))
+
+    assert [warning.split()[-1] for warning in warnings] == hidden

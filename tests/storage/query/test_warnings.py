@@ -1,4 +1,9 @@
-"""The warnings about mixed types, texts and Decimals, and about defaults that SQL does not see."""
+"""The warnings for SQL statements whose result is probably not what their author expects.
+
+Tables have no schema, so a field can mix numbers and texts, and SQLite does not take 1 and '1' for equal
+there. Keys and Decimals are stored as text, and so sort as text. A row that lacks a field reads as NULL, even
+if a typed table has a default for it. A statement gets a warning only if it depends on such a difference.
+"""
 
 import apsw
 import pytest
@@ -14,11 +19,18 @@ from tests.support.query_state import index_of, run_with
 
 
 @pytest.fixture(params=["scan", "index"])
-def warnings(request):
+def warnings_for(request):
+    """A function that runs a statement and returns its warnings, once without and once with indexes.
+
+    Its first argument has the rows of the table "posts". The table "users" has the keys "0" to "2", each with
+    its key as the text field "name".
+    """
+
     def run(posts, sql, params=(), **options):
         rows = {row_key("posts", f"{n:03}"): post for n, post in enumerate(posts)}
         rows |= {row_key("users", str(n)): {"name": str(n)} for n in range(3)}
         view = View({row: (pack_value(value), 1, 1) for row, value in rows.items()}, (), ())
+
         fields = ["author", plain_field("state").with_default("open")] if request.param == "index" else []
         indexes = [IndexCopy("posts", index_of(view, "posts", field), []) for field in fields]
         return warnings_of(run_with(view, sql, params, indexes=indexes, **options))
@@ -26,12 +38,21 @@ def warnings(request):
     return run
 
 
-def by(*authors):
+def posts_by(*authors):
+    """Return one post for each of these values of the field "author"."""
     return [{"author": author, "title": "t"} for author in authors]
 
 
-@pytest.mark.parametrize("authors", [(4711, "4712"), ("4712", 4711), (None, 0.5, "4712", 4711)])
-def test_integers_and_texts(warnings, authors):
+@pytest.mark.parametrize(
+    "authors",
+    [
+        pytest.param((4711, "4712"), id="integer first"),
+        pytest.param(("4712", 4711), id="text first"),
+        pytest.param((None, 0.5, "4712", 4711), id="with NULL and a float"),
+    ],
+)
+def test_integers_and_texts(warnings_for, authors):
+    # Each of these compares, groups or sorts by the mixed field.
     for sql in (
         "SELECT 1 FROM posts JOIN users ON users.key = posts.author",
         "SELECT 1 FROM posts WHERE author = 1",
@@ -45,16 +66,19 @@ def test_integers_and_texts(warnings, authors):
         "SELECT * FROM posts NATURAL JOIN (SELECT 1 AS author)",
         "SELECT 1 FROM (SELECT * FROM posts) p WHERE p.author = 1",
     ):
-        [warning] = warnings(by(*authors), sql)
-        assert all(word in warning for word in ("posts", "author", "CAST"))
-        assert "471" not in warning
+        [warning] = warnings_for(posts_by(*authors), sql)
+        for word in ("posts", "author", "CAST"):
+            assert word in warning
+        assert "471" not in warning, "a warning must not contain stored values"
+
+    # Only showing the field, or converting it first, needs no warning.
     for shown in ("title", "*", "key, posts.author", "count(author), typeof(author)", "author IS NOT NULL"):
-        assert not warnings(by(*authors), f"SELECT {shown} FROM posts ORDER BY key LIMIT 9"), shown
-    assert not warnings(by(*authors), 'SELECT 1 FROM posts p WHERE CAST(p."author" AS NUMERIC) = 1')
+        assert not warnings_for(posts_by(*authors), f"SELECT {shown} FROM posts ORDER BY key LIMIT 9"), shown
+    assert not warnings_for(posts_by(*authors), 'SELECT 1 FROM posts p WHERE CAST(p."author" AS NUMERIC) = 1')
 
 
 @pytest.mark.parametrize(
-    ("rest", "params", "count"),
+    ("clauses", "params", "expected_warnings"),
     [
         ("WHERE author = '1'", (), 1),
         ("WHERE '1' <= (p.AUTHOR)", (), 1),
@@ -78,16 +102,19 @@ def test_integers_and_texts(warnings, authors):
         ("WHERE author = 1 ORDER BY author, key", (), 0),
     ],
 )
-def test_integers_and_floats_beside_text(warnings, rest, params, count):
-    sql = f"SELECT p.author FROM posts p {rest}"
-    assert len(warnings(by(1, 2.5), sql, params)) == len(warnings(by(2.5, 1), sql, params)) == count
-    assert len(warnings(by(1.5, None, 2.5), sql, params)) == count
-    assert not warnings(by(1, None, 2), sql, params)
+def test_integers_and_floats_beside_text(warnings_for, clauses, params, expected_warnings):
+    """A field with floats gets a warning if it is compared with text. A field of only integers never does."""
+    sql = f"SELECT p.author FROM posts p {clauses}"
+    assert len(warnings_for(posts_by(1, 2.5), sql, params)) == expected_warnings
+    assert len(warnings_for(posts_by(2.5, 1), sql, params)) == expected_warnings
+    assert len(warnings_for(posts_by(1.5, None, 2.5), sql, params)) == expected_warnings
+    assert not warnings_for(posts_by(1, None, 2), sql, params)
 
 
 @pytest.mark.parametrize(
-    ("sql", "params", "count"),
+    ("sql", "params", "expected_warnings"),
     [
+        # The text field is compared with a number.
         ("SELECT 1 FROM posts WHERE author = 70174", (), 1),
         ('SELECT 1 FROM posts p WHERE (-1.5 < p."AUTHOR" OR 0)', (), 1),
         ("SELECT 1 FROM posts WHERE author > .5", (), 1),
@@ -96,24 +123,28 @@ def test_integers_and_floats_beside_text(warnings, rest, params, count):
         ("SELECT 1 FROM (SELECT * FROM posts) WHERE author = 5", (), 1),
         ("SELECT sum(author <> :a) FROM posts", {"a": 0.5}, 1),
         ("SELECT key FROM posts WHERE author = ? LIMIT ?", (70174, 1), 1),
+        # It is compared with text, or converted first.
         ("SELECT key FROM posts WHERE author = ? LIMIT ?", ("70174", 1), 0),
         ("SELECT 1 FROM posts WHERE author = 701 || 74 OR author + 0 = 5 OR length(author) = 5", (), 0),
         ("SELECT 1 FROM posts WHERE (author, revision) = ('9', 1)", (), 0),
         ("SELECT author ->> 0 FROM posts WHERE CAST(author AS NUMERIC) = 70174", (), 0),
+        # The name stands for a computed column.
         ("SELECT 1 FROM (SELECT count(author) AS author FROM posts) WHERE author > 1", (), 0),
         ("SELECT 1 FROM (SELECT author + 0 author FROM posts) WHERE author > 1", (), 0),
         ("WITH c(author) AS (SELECT length(author) FROM posts) SELECT 1 FROM c WHERE author > 1", (), 0),
     ],
 )
-def test_text_beside_a_number(warnings, sql, params, count):
-    found = warnings(by("70174", None, "9"), sql, params)
-    assert len(found) == count
-    assert all('CAST("author"' in warning for warning in found)
-    assert not warnings(by(70174, None, 9), sql, params)
+def test_text_beside_a_number(warnings_for, sql, params, expected_warnings):
+    """A field of texts gets a warning if it is compared with a number. A field of integers does not."""
+    reported = warnings_for(posts_by("70174", None, "9"), sql, params)
+    assert len(reported) == expected_warnings
+    assert all('CAST("author"' in warning for warning in reported)
+
+    assert not warnings_for(posts_by(70174, None, 9), sql, params)
 
 
 @pytest.mark.parametrize(
-    ("sql", "count"),
+    ("sql", "expected_warnings"),
     [
         ("SELECT u.name FROM users u, posts p WHERE p.name = 1", 0),
         ("SELECT p.name FROM users u, posts p WHERE u.name = 1", 1),
@@ -122,11 +153,13 @@ def test_text_beside_a_number(warnings, sql, params, count):
         ("SELECT name FROM posts UNION SELECT name FROM users WHERE name = 1", 1),
     ],
 )
-def test_a_numeric_field_of_the_same_name_in_another_table(warnings, sql, count):
-    assert len(warnings([{"name": 1}], sql)) == count
+def test_a_numeric_field_of_the_same_name_in_another_table(warnings_for, sql, expected_warnings):
+    """The field is a number in posts and a text in users. Only comparing the text with 1 is suspect."""
+    assert len(warnings_for([{"name": 1}], sql)) == expected_warnings
 
 
 def key_warnings(keys, sql, params=()):
+    """Return the warnings of a statement over a table "t" with these keys, and "other" with the key "a"."""
     rows = [row_key("other", "a"), *(row_key("t", str(key)) for key in keys)]
     view = View(dict.fromkeys(rows, (pack_value({"n": [1]}), 1, 1)), (), ())
     return warnings_of(run_with(view, sql, params))
@@ -142,15 +175,18 @@ def key_warnings(keys, sql, params=()):
     ],
 )
 def test_the_order_of_keys_that_are_numbers(sql):
+    # These numbers differ in length or sign, so their order as text can be wrong.
     for keys in (range(413), range(8000, 10_001), (-5, 3)):
         [warning] = key_warnings(keys, sql)
         assert "CAST(key" in warning
+
+    # These keys have the same length, or are not all numbers.
     for keys in (range(100, 413), ("007", "412"), ("1", "20", "3f", "9"), ("a", "bb")):
         assert not key_warnings(keys, sql)
 
 
 @pytest.mark.parametrize(
-    ("rest", "params"),
+    ("clauses", "params"),
     [
         ("key > '50'", ()),
         ("key BETWEEN '10' AND '20' ORDER BY key", ()),
@@ -159,14 +195,16 @@ def test_the_order_of_keys_that_are_numbers(sql):
         ("key > ? ORDER BY key LIMIT 5", (50,)),
     ],
 )
-def test_a_text_or_a_parameter_as_the_bound_of_keys(rest, params):
-    sql = f"SELECT key FROM t WHERE {rest}"
+def test_a_text_or_a_parameter_as_the_bound_of_keys(clauses, params):
+    sql = f"SELECT key FROM t WHERE {clauses}"
+
     assert len(key_warnings(range(413), sql, params)) == 1
     assert not key_warnings(range(100, 999), sql, params)
     assert not key_warnings([f"{number}a" for number in range(413)], sql, params)
 
 
 def test_a_scan_finds_a_shorter_key_in_the_middle():
+    """The key "25" sorts far from both ends of the table, where the first look at the keys misses it."""
     assert key_warnings([*range(100, 413), 25], "SELECT count(*) FROM t WHERE key > 100")
 
 
@@ -187,10 +225,10 @@ def test_correct_uses_of_keys_that_are_numbers(sql):
     assert not key_warnings(range(20), sql)
 
 
-def test_a_text_field_of_the_same_name_in_another_table(warnings):
+def test_a_text_field_of_the_same_name_in_another_table(warnings_for):
     sql = "SELECT p.name FROM posts p JOIN users AS u WHERE u.name = "
-    assert not warnings([{"name": 1.5}], sql + "'1'")
-    assert warnings([{"name": 1.5}], sql + "p.name")
+    assert not warnings_for([{"name": 1.5}], sql + "'1'")
+    assert warnings_for([{"name": 1.5}], sql + "p.name")
 
 
 @pytest.mark.parametrize(
@@ -222,13 +260,18 @@ def test_a_text_field_of_the_same_name_in_another_table(warnings):
     ],
 )
 def test_a_decimal_gets_a_warning_if_and_only_if_numbers_give_another_result(sql):
-    def result(kind):
-        peer = apsw.Connection(":memory:")
-        peer.execute(f"CREATE TABLE orders(key, total {kind}); CREATE TABLE stock AS SELECT 100 AS total")
-        peer.execute("INSERT INTO orders VALUES (1, '9.50'), (2, '250'), (3, '1000')")
-        return [[float(cell) for cell in row[:2]] for row in peer.execute(sql)]
+    """SQLite is the reference: it runs the statement with the totals as text, and again as numbers."""
 
-    assert any(of_decimals(sql, "orders", ["total"])) == (result("") != result("REAL"))
+    def result(column_type):
+        sqlite = apsw.Connection(":memory:")
+        sqlite.execute(
+            f"CREATE TABLE orders(key, total {column_type}); CREATE TABLE stock AS SELECT 100 AS total"
+        )
+        sqlite.execute("INSERT INTO orders VALUES (1, '9.50'), (2, '250'), (3, '1000')")
+        return [[float(cell) for cell in row[:2]] for row in sqlite.execute(sql)]
+
+    depends_on_type = result("") != result("REAL")
+    assert any(of_decimals(sql, "orders", ["total"])) == depends_on_type
 
 
 @pytest.mark.parametrize(
@@ -253,18 +296,28 @@ def test_a_decimal_gets_a_warning_if_and_only_if_numbers_give_another_result(sql
     ],
 )
 def test_a_condition_handles_a_default_if_and_only_if_null_gives_the_same_result(condition, defaults):
-    sql, peer = f"SELECT key FROM t WHERE {condition}", apsw.Connection(":memory:")
+    """SQLite is the reference: it evaluates the condition with NULL in `c`, and with the default."""
+    sql = f"SELECT key FROM t WHERE {condition}"
+    sqlite = apsw.Connection(":memory:")
 
     def result(value):
-        return list(peer.execute(f"WITH t(key, c) AS (VALUES (1, ?)) {sql}", [value]))
+        return list(sqlite.execute(f"WITH t(key, c) AS (VALUES (1, ?)) {sql}", [value]))
 
     for default in defaults:
         assert treats_null_as(sql, "c", default) == (result(None) == result(default)), default
 
 
-@pytest.mark.parametrize("old", [{}, {"note": "state", "address": {"state": "NY"}}])
 @pytest.mark.parametrize(
-    ("sql", "count"),
+    "row_without_state",
+    [
+        pytest.param({}, id="empty row"),
+        pytest.param(
+            {"note": "state", "address": {"state": "NY"}}, id="the name occurs elsewhere in the row"
+        ),
+    ],
+)
+@pytest.mark.parametrize(
+    ("sql", "expected_warnings"),
     [
         ("SELECT state FROM posts", 1),
         ("SELECT * FROM posts", 1),
@@ -277,9 +330,13 @@ def test_a_condition_handles_a_default_if_and_only_if_null_gives_the_same_result
         ("SELECT 1 FROM posts WHERE COALESCE(state, 'open') = 'open'", 0),
     ],
 )
-def test_a_lacking_field_with_a_default(warnings, old, sql, count):
-    posts, defaults = [{"state": "closed"}, old, {"state": "open"}], {"posts": ["state"]}
-    assert len(warnings(posts, sql, defaults=defaults)) == count
-    assert not warnings(posts, sql)
+def test_a_lacking_field_with_a_default(warnings_for, row_without_state, sql, expected_warnings):
+    """A statement gets a warning if it reads NULL from a row for which the model has a default."""
+    posts = [{"state": "closed"}, row_without_state, {"state": "open"}]
+    defaults = {"posts": ["state"]}
+    assert len(warnings_for(posts, sql, defaults=defaults)) == expected_warnings
+
+    # There is no warning without a default, nor for a stored null.
+    assert not warnings_for(posts, sql)
     posts[1] = {"state": None}
-    assert not warnings(posts, sql, defaults=defaults)
+    assert not warnings_for(posts, sql, defaults=defaults)
