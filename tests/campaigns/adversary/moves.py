@@ -6,8 +6,8 @@ shortens a schedule that fails.
 
 Most bugs in Raft need several changes of leader, which single random steps (test_chaos.py) rarely reach. So:
 
-* A move is large, such as a whole election among some of the nodes. A short schedule crosses many terms. *
-The network forgets nothing. Any message that was ever sent may arrive, or arrive again, at any later time.
+* A move is large, such as a whole election among some of the nodes. A short schedule crosses many terms.
+* The network forgets nothing. Any message that was ever sent may arrive, or arrive again, at any later time.
 
 A partition needs no move of its own, because only the nodes that take part in a move hear each other.
 """

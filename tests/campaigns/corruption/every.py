@@ -1,8 +1,8 @@
 """Corrupts one file of a stopped node at every offset, or at a sample, and counts the outcomes.
 
-Each corruption gets two checks from judge.py: `is_reported` requires that verification names the file, and
-`serve` that a node which opens the directory serves nothing wrong. test_every_byte.py and
-`scripts/campaign corruption --every` call this.
+Verification must name the corrupt file (`judge.is_reported`). For a sample of the corruptions outside the
+archive, `judge.serve` also requires that a node which opens the directory serves nothing wrong.
+test_every_byte.py and `scripts/campaign corruption --every` call this.
 """
 
 from __future__ import annotations

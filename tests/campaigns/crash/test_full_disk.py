@@ -41,7 +41,10 @@ def test_every_point(run_name: str) -> None:
 @pytest.mark.parametrize("run_name", RUNS)
 def test_every_write_in_place(run_name: str) -> None:
     """Only copy-on-write file systems need space to overwrite. The node may stop, with a NeumannError."""
-    for point in points(run_name, in_place=True):
+    overwrites = list(points(run_name, in_place=True))
+    assert overwrites, "the run has no write in place"
+
+    for point in overwrites:
         run_into(run_name, point)
 
 

@@ -212,7 +212,7 @@ class World:
         self.note("rollback", machine.name, f"to the image of {image.taken_s:.3f}")
 
     def run_retire_command(self, command):
-        """Run a command that neumann has printed. It may be outdated, and must then change nothing."""
+        """Run a command that neumann has printed. It may be outdated. A refusal must change nothing."""
         before = self.bucket.copy()
         try:
             self.bucket.retire(command.named)

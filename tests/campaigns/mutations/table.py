@@ -1,4 +1,4 @@
-"""The bugs that test_mutations.py plants in the Raft core and the client, to show that tests find them.
+"""The bugs that test_mutations.py plants, mostly in the Raft core, to show that tests find them.
 
 Each `Mutation` (plant.py) starts with a description of the faulty behaviour. In `function` of `module`, the
 source text `old` becomes `new`, and each of its `tests` must then fail. `bugs` are row numbers in

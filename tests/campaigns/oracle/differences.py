@@ -4,8 +4,8 @@ recorder.py records each input as a `Step`, and etcd.py returns etcd's result as
 took the input, `Judge` compares:
 
 * role, term, vote, known leader, commit index, the log's last index and term, and a checksum of its entries;
-* each vote that is requested, granted or refused, and each reply to an Append; * that our core confirms no
-read that etcd would not have confirmed.
+* each vote that is requested, granted or refused, and each reply to an Append;
+* that our core confirms no read that etcd would not have confirmed.
 
 When a leader sends what to whom (probes, batches, flow control, heartbeats, news of the commit index) is not
 compared, because Raft leaves that open. tests/raft/checker.py checks that part.

@@ -82,9 +82,8 @@ def _act_as_leader(world: Recorder, name: str) -> None:
     core = world[name]
     random = world.random
     choice = random.random()
-    may_propose = (
-        core.is_voter and not core.transferring
-    )  # A leader that has removed itself proposes nothing more.
+    # A leader that has removed itself proposes nothing more.
+    may_propose = core.is_voter and not core.transferring
 
     if choice < 0.6 and may_propose:
         world.propose(name, random.randint(1, 3))

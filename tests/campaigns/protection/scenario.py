@@ -498,11 +498,10 @@ def simulate(
     with_bandwidth=False,
     with_mounts=False,
 ):
-    """Run one seed of the scenario class `kind`, and return its World. An error gets the last events as a
-    note.
+    """Run one seed of the scenario class `kind`, and return its World.
 
-    `with_merges`, `with_bandwidth` and `with_mounts` are for runs that rely neither on the events of a
-    certain seed nor on long-lived files.
+    An error gets the last events as a note. `with_merges`, `with_bandwidth` and `with_mounts` are for runs
+    that rely neither on the events of a certain seed nor on long-lived files.
     """
     with SimLoop() as loop:
         scenario = kind(loop, seed, key_file, faults)

@@ -1,11 +1,10 @@
-"""One seed of the queue simulation: several kinds of workers, first under leader changes, then without
-faults.
+"""One seed of the queue simulation: several kinds of workers, under leader changes and then without faults.
 
 Workers are stopped, cancelled and abandoned throughout. One *steady* worker runs all the time, and shows how
 long due jobs wait. working.py has the clients' operations and the final checks. At the same time, bad_jobs.py
 runs hanging and crashing jobs in a second queue.
 
-The run covers `work`, `take`, unique keys, `cancel`, and the offers by which the leader hands due rows to
+The run covers `work`, `take`, unique keys, `cancel`, and the offers by which a node hands due rows to
 waiting workers.
 """
 
