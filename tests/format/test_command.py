@@ -124,23 +124,60 @@ def test_a_field_of_anything_else(replacements: dict[int, Any]) -> None:
     assert type(value) is value_types[op]
 
 
+def assert_is_a_well_formed_batch(data: bytes) -> None:
+    """Check that an accepted batch is read from a frame unchanged, and that its operations can be applied."""
+    array_of_one = b"\xdd\x00\x00\x00\x01"
+    commands = command.decode_body(array_of_one + data)
+    assert commands is not None
+    assert packed(commands) == packed([strategies.unpacked(data)])
+
+    [(code, *_, operations)] = commands
+    assert code == command.BATCH
+    assert operations
+    value_types = {command.PUT: bytes, command.DELETE: NoneType, command.CHECK: NoneType}
+    for op, table, key, condition, value in operations:
+        assert [type(field) for field in (op, table, key)] == [int, str, str]
+        assert condition is None or type(condition) is tuple
+        assert type(value) is value_types[op]
+        if op == command.PUT:
+            command.unpack_value(value)  # raises unless it is one MessagePack value
+
+
 @pytest.mark.integration
 @settings(deadline=None, max_examples=60)
-@given(data=st.data())
-def test_an_operation_of_anything_else(data: st.DataObject) -> None:
+@given(replacements=st.dictionaries(st.integers(0, 4), strategies.plain, min_size=1))
+# Random replacements are rarely valid, so try a valid one, and a wrong type in each field alone.
+@example(replacements={2: "another key"})
+@example(replacements={0: True})
+@example(replacements={1: 7})
+@example(replacements={2: 7})
+@example(replacements={3: "absent"})
+@example(replacements={4: "not packed"})
+def test_an_operation_of_anything_else(replacements: dict[int, Any]) -> None:
+    """A batch whose operation has replaced fields is refused, or is still well formed."""
     fields: list[Any] = [command.PUT, "t", "k", None, b"\xc0"]
-    for position in data.draw(st.sets(st.integers(0, 4), min_size=1)):
-        fields[position] = data.draw(strategies.plain)
-    is_taken(packed([command.BATCH, "", "", None, 0, 0, [fields]]))
+    for position, replacement in replacements.items():
+        fields[position] = replacement
+    batch = packed([command.BATCH, "", "", None, 0, 0, [fields]])
+
+    if is_taken(batch):
+        assert_is_a_well_formed_batch(batch)
 
 
 @settings(deadline=None, max_examples=30)
 @given(data=st.data())
 def test_every_flipped_bit_of_a_command(data: st.DataObject) -> None:
+    """A command has no checksum of its own, so a changed batch is refused, or is still well formed."""
     ops: list[Any] = data.draw(st.lists(row_ops, min_size=1, max_size=2))
     raw = bytearray(command.encode_batch(ops))
-    raw[data.draw(st.integers(0, len(raw) - 1))] ^= 1 << data.draw(st.integers(0, 7))
-    is_taken(bytes(raw))
+    assert is_taken(bytes(raw))
+
+    offset = data.draw(st.integers(0, len(raw) - 1))
+    bit = data.draw(st.integers(0, 7))
+    raw[offset] ^= 1 << bit
+
+    if is_taken(bytes(raw)):
+        assert_is_a_well_formed_batch(bytes(raw))
 
 
 @pytest.mark.parametrize("depth", [10, 300, 500, 900, 1023, 5000])
