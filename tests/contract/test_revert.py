@@ -108,7 +108,7 @@ def test_a_row_gets_back_its_expiry_time(db, name, mistakes):
     [record] = [row for row in db.scan("neumann_expiry") if row.value["table"] == name]
     assert record.time_ns + record.value["seconds"] * 1e9 == pytest.approx(expires_ns, abs=60e9)
 
-    # The row is now as that change left it. For a change without the expiry time, it is a conflict.
+    # The row is now as it was before that change. For a change without the expiry time, it is a conflict.
     assert db.revert([expiring]) == (0, [])
     assert db.revert(mistakes[:1], skip_conflicts=True) == (0, mistakes[:1])
 

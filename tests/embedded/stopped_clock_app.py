@@ -68,7 +68,7 @@ async def use_an_async_store(store):
 
 
 def use_stores(shift_clock):
-    """Use each kind of store. `shift` moves the stopped clock forward."""
+    """Use each kind of store. `shift_clock` moves the stopped clock forward."""
     import neumann.sync
 
     for path, shared in (("in-process", False), ("shared", True)):

@@ -82,6 +82,7 @@ def test_a_web_application(section, tmp_path):
 def test_a_job_continues_without_its_directory(tmp_path):
     install(JOB_SECTION, tmp_path)
     session = "".join(block.text for block in blocks(NO_VOLUME_PAGE) if block.language == "console")
+    assert session
     for command, output in dialogue(session):
         assert must(["env", "-C", tmp_path, PATH, "bash", "-c", command]).strip() == output.strip()
 

@@ -120,6 +120,7 @@ def test_the_directory_of_a_cluster_member_needs_its_peers(tmp_path):
         member = cluster.leader()
         member.stop()
         before = {path: path.read_bytes() for path in member.data.glob("raft/*") if path.is_file()}
+        assert before
 
         for node_id in (member.id, "embedded"):
             with pytest.raises(ConfigError) as refused, neumann.sync.open(member.data, node_id=node_id):

@@ -1,6 +1,6 @@
 """A command that backs up an encrypted store uses its key, or refuses. It writes no clear text by accident.
 
-A local command (`--data-dir`) can find the store's key file, and a remote one (`--admin`) cannot. An
+A local backup (`--data-dir`) can find the store's key file, and a remote one (`--admin`) cannot. An
 encrypted repository keeps all its files in the subdirectory `encrypted`.
 """
 
@@ -119,7 +119,7 @@ def is_refused(target, protect, *, is_local=False, **status):
 
 @pytest.mark.parametrize("content", ["wal", "encrypted", "lost+found"])
 def test_the_repository_of_a_released_node_shows_whether_it_has_a_key(tmp_path, content):
-    """An earlier release reports no key file, so only a repository with `wal` counts as clear text."""
+    """Release 0.3.0 reports no key file. Of these contents, only `wal` shows that it writes clear text."""
     own_repository, new_repository = tmp_path / "own", tmp_path / "new"
     (own_repository / content).mkdir(parents=True)
     may_have_key = content != "wal"

@@ -1,7 +1,7 @@
 """What `restore_if_missing` does with a data directory that is left from an earlier run.
 
-It compares the directory with the repository. An OUTDATED or EMPTY one is moved to `aside/` and restored, and
-any other is KEPT. A directory with a write that the repository lacks must be kept.
+It compares the directory with the repository. An OUTDATED or EMPTY one is moved to `aside/` and restored, as
+is an OLD_IMAGE (test_old_images.py). A directory with a write that the repository lacks must be KEPT.
 
 Each test starts in a working directory with these contents:
 

@@ -1,8 +1,8 @@
 """How long `open` and `close` wait for a slow repository, in virtual time.
 
 `open` compares an existing directory with the repository, and gives up on a silent one after COMPARE_S.
-`close` has SHUTDOWN_S for its upload, and gets "overtime" for unfinished backup work once its log is
-uploaded.
+`close` has SHUTDOWN_S for its upload. An automatically restored store gets "overtime" for unfinished backup
+work once its log is uploaded.
 
 An instance is one run of a simulated application. Its `open` and `close` return an error or None, and
 `link.read_s` delays its reads from the repository.

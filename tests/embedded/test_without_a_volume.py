@@ -64,7 +64,7 @@ def test_the_next_start_continues_a_killed_first_start(tmp_path, after, is_encry
 
     assert neumann.Repository(repo, **key_options).verify().ok
     with opened(str(repo), key_file) as (_, repository):
-        assert claim.read(repository.backend) == (FIRST_HISTORY, True)  # The claim is now marked as used.
+        assert claim.read(repository.backend) == (FIRST_HISTORY, True)  # still the first start's claim
 
 
 def test_a_start_with_a_key_does_not_pass_over_a_claim_in_clear_text(tmp_path):
