@@ -23,7 +23,7 @@ pytestmark = pytest.mark.integration
 
 ROWS = 30
 INDEX_JUMP = 10**9
-"""How far a restore moves the log index ahead."""
+"""How far a restore moves the log index ahead, at least."""
 
 
 class Setup(NamedTuple):

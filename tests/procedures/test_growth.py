@@ -73,7 +73,7 @@ def machines(tmp_path):
 
 
 def follow(machines, block):
-    """Run the commands of a block, compare their output with the page, and return that of the last one."""
+    """Run a block's commands. Compare each neumann-admin's output with the page, and return the last one."""
     for typed in dialogue(block):
         program, *words = shlex.split(typed.command)
         for name in typed.machines:

@@ -48,7 +48,9 @@ def test_each_stop_has_an_excerpt_and_something_to_run():
     assert all("`scripts/test " in stop or "```sh" in stop for stop in stops)
 
     # The tests that the stops suggest exist.
-    for path, keyword in re.findall(r"`scripts/test ([^\s`]+)(?: -k (\w+))?`", TOUR.read_text()):
+    suggested = re.findall(r"`scripts/test ([^\s`]+)(?: -k (\w+))?`", TOUR.read_text())
+    assert suggested
+    for path, keyword in suggested:
         files = (ROOT / path).glob("test_*.py") if (ROOT / path).is_dir() else [ROOT / path]
         assert any(f"def test_{keyword}" in file.read_text() for file in files), path
 

@@ -45,6 +45,7 @@ def test_the_commands_in_one_shell(tmp_path):
             steps.append(step)
             script.append(step.command)
             script.append(f"echo '{SEPARATOR}'")
+    assert steps
 
     rpc_port, http_port = free_ports(2)
     environ = {

@@ -55,7 +55,7 @@ def test_one_release_votes_for_the_other_and_fetches_its_snapshots(tmp_path, tmp
         assert (version_of(winner), version_of(voter)) == (winning.version, voting.version)
         assert "installed snapshot" in voter.log.read_text()
 
-        # The third member returns with an empty disk, and also catches up from the other release.
+        # `first` returns with an empty disk, and also catches up from the other release.
         shutil.rmtree(first.data)
         first.data.mkdir()
         first.start(launcher=voting.launcher)

@@ -1,4 +1,5 @@
-"""A cluster under load is upgraded node by node, from each earlier release to this one and to the next.
+"""A cluster under load is upgraded node by node: from each earlier release to this one, and from this one
+to the next.
 
 While two releases run side by side, each of them leads in turn, and all replicas keep identical files
 (`compare_disks`). The feature level says which formats a cluster may write. It rises only when all nodes
@@ -258,7 +259,10 @@ def request_the_new_level(cluster: Cluster, old: Release, new: Release) -> None:
 
 
 def run_side_by_side(cluster: Cluster, follower: Member, level: int) -> None:
-    """Write through this member, and assert that the disks are identical and all nodes are at `level`."""
+    """Write through this member, and assert that the disks are identical and all nodes are at `level`.
+
+    In a mixed cluster, a follower of the other release forwards the writes, and `level` is the lower one.
+    """
     add_and_delete_rows(follower)
     compare_disks(cluster)
     assert {level_of(node) for node in cluster.members} == {level}

@@ -122,7 +122,8 @@ async def test_a_write_that_successful_copies_lack_is_reported(cluster, kind, ba
     # The copied data is old, but that is fine while the store is idle.
     assert await repeat_the_success(6) == []
 
-    # A write may be missing from the copies for the backup interval and one more day.
+    # A write may be missing from the copies for the backup interval plus twice `copy_every`.
+    # Stop one day short of that.
     await cluster.world.write()
     await asyncio.sleep(5)
     assert await repeat_the_success(1 + backup_days) == []

@@ -539,7 +539,7 @@ async def test_upload_interval_saves_requests_and_moves_the_limit(cluster):
         await asyncio.sleep(1)
         status = await cluster.request_status()
         assert status.verdict == "SAFE"
-        assert status.protection.lag_limit_s == 20 + report.LAG_S_MAX
+        assert status.protection.lag_limit_s == 25  # the interval, and 5 s of permitted lag
         lags_s.append(status.protection.lag_s)
 
     assert 15 < max(lags_s) < 21
