@@ -97,6 +97,7 @@ BUGS = (*(mutation for mutation in MUTATIONS if mutation.name in SHARED_BUG_NAME
 def test_every_known_bug_is_planted() -> None:
     """A bug that is renamed in mutations/table.py would otherwise drop out unnoticed."""
     assert len(BUGS) == len(SHARED_BUG_NAMES) + len(EXTRA_BUGS)
+    assert len(EXTRA_BUGS) == 4
 
 
 @pytest.mark.release("planted")
