@@ -1,6 +1,6 @@
 """Transfers to and from a repository hold a bounded number of bytes, and few copies of them.
 
-Each test moves more data than its memory limit would allow if it were kept or copied too often.
+Most tests move more data than their memory limit would allow if it were kept or copied too often.
 `write_starts(root, 1)` writes a small repository, and `serving` runs a local S3 server that has a directory
 at LOCATION. A part (`*.part`) holds the archived frames of a log segment that is not sealed yet.
 """

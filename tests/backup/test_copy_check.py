@@ -1,7 +1,8 @@
 """A copy of a repository warns if `latest` cannot be restored from its target.
 
 For this check, the copy reads the headers of the target's log segments after the newest backup. It caches
-them at a remote target. `remember_log` fills the general cache of headers, as `expire` does.
+them at a remote target, unless they are few and small. `remember_log` fills the general cache of headers, as
+`expire` does.
 
 `write_aged(root, segments, per_backup)` writes a repository, `serving` runs a local S3 server that has a
 directory at LOCATION, and `caplog` collects the warnings.

@@ -291,7 +291,7 @@ def test_the_expired_end_of_an_abandoned_branch_refuses_nothing(months):
     for record in RECORDERS:
         record(repository)
 
-    # The new timeline takes no verified backup, so it still needs the log before the fork.
+    # The new timeline has no verified backup before its last day, so it still needs the log before the fork.
     months.restore(fork)
     months.pass_days(4, every=7)
     for day in (10, 11, 13):

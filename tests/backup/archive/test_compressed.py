@@ -45,7 +45,7 @@ def test_restores_and_checks_say_how_to_unpack(months, monkeypatch, which):
         assert refused.value.detail == {"file_kind": "compressed"}
     command = refused.value.remedy.partition(": ")[2]
 
-    # Every other command that reads the log prints the same shell command.
+    # Other commands that read the log print the same shell command.
     (months.root / "copy").mkdir()
     for words in (
         ["drill"],

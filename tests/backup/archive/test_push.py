@@ -102,7 +102,7 @@ def test_other_bytes_under_the_name_are_refused_and_left_alone(
         push_to(node.disk, path)
 
     assert why in refused.value.message
-    assert refused.value.exit_code == RefusedByState.exit_code
+    assert refused.value.exit_code == 9
     assert contents(node.disk) == before
 
 
@@ -193,7 +193,7 @@ def test_another_clusters_archive_is_refused(node: Node[SimDisk]) -> None:
     for path in other.files:
         with raises_with(WrongHistory, "owner") as refused:
             push_to(node.disk, path, create=path == other.history_path)
-        assert refused.value.exit_code == WrongHistory.exit_code
+        assert refused.value.exit_code == 6
 
     # Without the history file, the archived segments still identify the owner.
     node.disk.unlink(f"{ARCHIVE}/{name_of(node.history_path)}")
@@ -332,7 +332,7 @@ def test_a_full_destination_takes_it_when_there_is_space_again(node: Node[SimDis
 
     with pytest.raises(DiskFull, match="free some space") as refused:
         push_to(node.disk, node.segments[0])
-    assert refused.value.exit_code == DiskFull.exit_code
+    assert refused.value.exit_code == 8
     assert contents(node.disk) == before
 
     node.disk.capacity_bytes = capacity_bytes

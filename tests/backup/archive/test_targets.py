@@ -75,7 +75,7 @@ def test_without_a_zone_the_right_form_is_shown(text: str) -> None:
         parse_time(text)
 
     assert "2024-01-15T10:30:00Z" in refused.value.remedy
-    assert refused.value.exit_code == BadInput.exit_code
+    assert refused.value.exit_code == 2
     assert not re.search(r":00[+-]\d", refused.value.remedy)  # a guessed offset would name another time
 
 

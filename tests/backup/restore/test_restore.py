@@ -215,7 +215,7 @@ def test_targets_outside_the_archive_print_what_is_recoverable_and_it_is_true(tm
         dry_run(request(by_time(end.time_ns + 1), cluster, f"{tmp_path}/x"))
     with pytest.raises(BeyondArchive) as before:
         dry_run(request(by_time(T0), cluster, f"{tmp_path}/x"))
-    assert after.value.exit_code == BeyondArchive.exit_code
+    assert after.value.exit_code == 3
     begin, _, stop = after.value.remedy.removeprefix("recoverable: ").partition(" .. ")
     assert before.value.remedy == after.value.remedy
 
@@ -500,8 +500,8 @@ def test_a_torn_tail_is_named_and_what_is_before_it_can_be_reached(tmp_path: Pat
         dry_run(latest)
     assert f"--until-index {good.last}" in refused.value.remedy
 
-    options = parse_target(until_index=good.last)
-    rows = recover(options, cluster, f"{tmp_path}/r", include_tail=cluster.root)
+    target = parse_target(until_index=good.last)
+    rows = recover(target, cluster, f"{tmp_path}/r", include_tail=cluster.root)
     assert rows == cluster.rows_at(good.last)
 
 

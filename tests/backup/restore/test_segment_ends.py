@@ -33,7 +33,7 @@ SEGMENTS = 18
 
 @pytest.fixture
 def source(tmp_path):
-    """A repository with a backup after SEGMENTS segments, one more segment and a part, but no such record."""
+    """A repository with one segment, a backup, SEGMENTS more segments and a part, but no such record."""
     root = tmp_path / "source"
     write_aged(root, SEGMENTS + 1, per_backup=SEGMENTS)
     add_part(root)
