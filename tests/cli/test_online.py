@@ -17,6 +17,7 @@ from neumann.errors import (
     InUse,
     NeumannError,
     NotFound,
+    Paused,
     RefusedByState,
     TooLarge,
     Unavailable,
@@ -236,7 +237,7 @@ def test_pause_and_resume(online: Admin) -> None:
     assert "applied by n1" in paused.out
 
     refused = online("put", "t", "paused", "1")
-    assert refused.code == RefusedByState.exit_code
+    assert refused.code == Paused.exit_code
     assert "paused" in refused.err
     assert online("cluster-status").code == DEGRADED
 

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.errors import ConfigError, Unauthorized, Unavailable
+from neumann.errors import ConfigError, OutcomeUnknown, Unauthorized
 from tests.support.cli import Admin, Server
 from tests.support.polling import wait_until
 
@@ -67,7 +67,7 @@ def test_a_repaired_archive_command_is_tried_immediately(online: Admin, server: 
     edit_config(server, "cp %p", "false %p")
     assert online("reload").code == 0
     assert online("put", "t", "k", "2").code == 0
-    assert online("archive-flush", "--timeout", "3").code == Unavailable.exit_code
+    assert online("archive-flush", "--timeout", "3").code == OutcomeUnknown.exit_code
 
     edit_config(server, "false %p", "cp %p")
     assert online("reload").code == 0

@@ -13,7 +13,7 @@ from dataclasses import fields
 import pytest
 
 from neumann.config import SECTIONS
-from neumann.errors import BadInput, Unavailable
+from neumann.errors import BadInput, OutcomeUnknown
 from neumann.server.admin import HANDLERS
 from neumann.server.routes import routes_of
 from tests.support.cli import Server
@@ -71,7 +71,7 @@ def test_no_secret_is_shown_logged_or_stored(admin, tmp_path):
         server.config.write_text(server.config.read_text().replace("cp %p", failing))
         run("reload", "--format", "json")
         run("put", "t", "k", "2")
-        run("archive-flush", "--timeout", "2", code=Unavailable.exit_code)
+        run("archive-flush", "--timeout", "2", code=OutcomeUnknown.exit_code)
 
         # Request every page that needs no argument, and one with a wrong token.
         for route in routes_of(*HANDLERS):

@@ -1,6 +1,6 @@
 """`export`, `import` and `delete-all` move the rows of a table to a file and back, as JSON lines or CSV.
 
-All tests share one running `server`. `online(*words)` runs `neumann-admin` against it, and returns the exit
+Most tests share one running `server`. `online(*words)` runs `neumann-admin` against it, and returns the exit
 `code`, the standard output `out` and the standard error `err`. `db` is a Python client of the same server.
 """
 
@@ -469,7 +469,7 @@ def test_csv_for_a_spreadsheet(online: Admin, db: neumann.sync.Store, tmp_path: 
     assert online("import", file, "--table", "csv again").code == 0
     assert stored(db, "csv again") == PLACES_AS_ROWS
 
-    # Any other value goes into the column `value`, as JSON.
+    # Any other value goes into the column `value`. A list is written as JSON.
     db.put("plain", "a", [1, "x"])
     assert online("export", "plain", "--csv").out == 'key,value\na,"[1, ""x""]"\n'
 

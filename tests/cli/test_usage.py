@@ -19,7 +19,7 @@ import pytest
 
 from neumann import __version__
 from neumann.cli.commands import group
-from neumann.errors import BadInput, NeumannError, Unavailable
+from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Unavailable
 from tests.support.cli import Admin
 
 UNREACHABLE = "http://127.0.0.1:1"
@@ -192,7 +192,7 @@ def test_no_response_to_a_write_leaves_its_outcome_unknown(
 
     with responding(b"") as url:
         ended = admin("put", "t", "k", "1", "--admin", url, "--timeout", "0.2", "--format", "json")
-    assert ended.code == Unavailable.exit_code
+    assert ended.code == OutcomeUnknown.exit_code
     assert ended.error["code"] == "outcome_unknown"
 
     # A read changes nothing, so it has simply failed.
