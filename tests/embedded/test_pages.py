@@ -19,7 +19,10 @@ pytestmark = pytest.mark.integration
 def test_the_blocks_in_order(page, tmp_path):
     """A reader runs the code blocks from top to bottom in one directory, and each must succeed."""
     here = ["env", "-C", tmp_path, f"PATH={BIN}:/usr/bin:/bin"]
-    for block in blocks(DOCS / f"guides/{page}.md"):
+    page_blocks = list(blocks(DOCS / f"guides/{page}.md"))
+    assert {block.language for block in page_blocks} & {"python", "sh"}
+
+    for block in page_blocks:
         text = block.text.replace("s3://backups/app", "backups")
         if block.language == "python" and block.section != "A cluster":
             assert "s3:" not in text
