@@ -1,8 +1,8 @@
 """What a leader has learned about other timelines is valid only for its current term.
 
-A `TimelineGuard` probes the peers for a leader. If a lower timeline keeps running for LIMIT_ROUNDS probes,
-the guard stops serving and prepares to fence its own timeline (`is_ending`). A new cluster has timeline 1, so
-the tests give the rival the number 0.
+A `TimelineGuard` probes the peers for a leader. The leader does not serve beside a lower timeline. If that
+keeps running for LIMIT_ROUNDS probes, the guard prepares to fence its own timeline (`is_ending`). A new
+cluster has timeline 1, so the tests give the rival the number 0.
 """
 
 from __future__ import annotations

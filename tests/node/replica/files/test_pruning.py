@@ -35,7 +35,7 @@ HOURLY_IDS = ["1-1", "2-1", "3-1"]
 
 
 class _SmallDisk(RealDisk):
-    """Each of the old snapshots takes `FREE_MIN` bytes of its capacity."""
+    """Each of the old snapshots takes RESERVE_BYTES bytes of its capacity."""
 
     capacity_bytes = 100 * RESERVE_BYTES
 

@@ -1,8 +1,9 @@
 """A node that is short of disk space gives up its spare log and recent snapshots, and nothing else.
 
 *Spare* files are those that the configuration keeps, but that the node can do without. The `Reclaimer`
-removes them when less than the reserve, `disk_free_bytes_min`, is free. `wal.base` is the point after which
-the node's log begins, so it rises when log is dropped. Rule numbers refer to docs/internals/architecture.md.
+removes spare log and recent snapshots when less is free than the reserve, `disk_free_bytes_min`, plus the
+size of the table files. `wal.base` is the point after which the node's log begins, so it rises when log is
+dropped. Rule numbers refer to docs/internals/architecture.md.
 """
 
 from __future__ import annotations
