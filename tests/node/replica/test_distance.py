@@ -219,7 +219,7 @@ def test_an_idle_follower_replies_only_to_heartbeats():
         await asyncio.sleep(10)
 
         # Ten seconds have 100 heartbeats.
-        assert senders.count(followers[0].name) <= 101
+        assert 0 < senders.count(followers[0].name) <= 101
 
     simulate(script)
 

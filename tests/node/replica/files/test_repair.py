@@ -456,6 +456,7 @@ async def test_a_node_does_not_wait_for_a_file_that_no_peer_can_give(
 
         shutil.rmtree(tmp_path / follower.node.config.node.id / "raft/snapshots")
         corrupt = sorted((tmp_path / follower.node.config.node.id).glob(pattern))
+        assert corrupt
         for path in corrupt:
             if how == "flipped":
                 flip(path, 20)
