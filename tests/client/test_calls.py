@@ -1,7 +1,7 @@
 """Calls of a store that overlap with `close`, come in bursts, or get a function of the wrong kind.
 
-All tests use one shared store, whose node runs in a separate process. `client` is an async connection to it,
-and `handle` is a sync one.
+The fixtures use one shared store, whose node runs in a separate process. `client` is an async connection to
+it, and `handle` is a sync one.
 """
 
 import asyncio

@@ -121,13 +121,14 @@ def test_the_content_digest_does_not_depend_on_files(tmp_path: Path) -> None:
         flush(str(tmp_path), store, store.freeze(LogPoint(index, 1, index), index))
 
     # The same rows in memory, without tombstones and times, have the same digest.
-    without_times: Rows = {row: (value, revision, 0) for row, (value, revision, _) in live(model)}
+    without_times: Rows = {
+        row: (value, revision, 0) for row, (value, revision, _) in model.items() if value is not None
+    }
     in_memory = View(without_times, (), ())
     assert store.view().content_digest() == in_memory.content_digest()
 
     # Another revision, another value or a deletion of one row changes it.
-    row = next(row for row in model if row in without_times)
-    value, revision, _ = without_times[row]
+    row, (value, revision, _) = next(iter(without_times.items()))
     changes: list[Version] = [(value, revision + 1, 0), (b"\x00", revision, 0), (None, 0, 0)]
     for change in changes:
         other = View(without_times | {row: change}, (), ())

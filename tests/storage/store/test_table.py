@@ -161,7 +161,10 @@ def test_runs_of_a_range_are_that_range(tmp_path: Path, reverse: bool, reading: 
 
 
 def test_blocks_do_not_depend_on_how_the_rows_came(tmp_path: Path) -> None:
-    """A merge passes rows in batches that depend on its inputs. The file must not depend on them."""
+    """A merge passes rows in batches that depend on its inputs. The file must not depend on them.
+
+    See rule R5 in docs/internals/architecture.md.
+    """
     rng = random.Random(3)
     rows = sorted_columns(some_rows(rng, 300))
     ref, path = write(tmp_path, dict(pairs(rows)))
