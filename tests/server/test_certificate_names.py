@@ -91,7 +91,7 @@ def test_a_name_with_a_final_dot(tmp_path, node_config, monkeypatch, new_loop, c
         socket, "getaddrinfo", lambda _, *rest, **how: real_getaddrinfo("127.0.0.1", *rest, **how)
     )
 
-    # The certificate names `certified`, and callers connect to "db.shop.test." with a final dot.
+    # The certificate names `certified_name`, and callers connect to "db.shop.test." with a final dot.
     authority = Authority(tmp_path)
     authority.issue("root")
     authority.issue("n1", "root", host=certified_name)

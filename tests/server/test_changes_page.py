@@ -4,8 +4,8 @@ The page lists who wrote to which table, and sorts a table's changes into *group
 For a selected group or time range, it shows a command that reverts those changes. The tests copy that
 command, run it in a shell, and check the rows.
 
-The page reads the WAL archive, so each test first waits for it with `db.wait_protected()`. In the JavaScript
-snippets, a bare name such as `groups` or `samples` is the element with that id.
+The page reads the WAL archive, so a test that writes waits for it with `db.wait_protected()`. In the
+JavaScript snippets, a bare name such as `groups` or `samples` is the element with that id.
 """
 
 from __future__ import annotations

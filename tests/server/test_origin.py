@@ -78,7 +78,7 @@ async def test_a_strangers_name_for_this_machine(node_config: Config, tmp_path: 
     advertised = replace(node_config.node, advertise="db1.internal:7878")
     own_names = dict.fromkeys(("db1.internal", "127.0.0.1", "[::1]", "LOCALHOST", "n1.localhost"), 200)
 
-    # Without a token, a browser may use only the node's own names and those of its current peers.
+    # Without a token, a browser may use only IP addresses, localhost, and the current names of the nodes.
     async with serving(replace(node_config, node=advertised)) as web:
         await assert_status_by_host(
             web, port, own_names | {"stranger.example": 403, "127.0.0.1.stranger.example": 403}

@@ -477,7 +477,10 @@ def faulty_node(tmp_path_factory):
 
 
 def stop_time_axis(browser):
-    """Freeze the time axis. Otherwise a poll could move a shape between finding and clicking it."""
+    """Freeze the time axis.
+
+    It ends at the node's time, so a poll could otherwise move a shape between finding and clicking it.
+    """
     browser.run(
         """const get = Headers.prototype.get;
         Headers.prototype.get = function (name) {

@@ -2,7 +2,7 @@
 
 Tables have no schema, so a field can mix numbers and texts, and SQLite does not take 1 and '1' for equal
 there. Keys and Decimals are stored as text, and so sort as text. A row that lacks a field reads as NULL, even
-if a typed table has a default for it. A statement gets a warning only if it depends on such a difference.
+if a typed table has a default for it. A statement gets a warning if it may depend on such a difference.
 """
 
 import apsw
@@ -331,7 +331,7 @@ def test_a_condition_handles_a_default_if_and_only_if_null_gives_the_same_result
     ],
 )
 def test_a_lacking_field_with_a_default(warnings_for, row_without_state, sql, expected_warnings):
-    """A statement gets a warning if it reads NULL from a row for which the model has a default."""
+    """A statement gets a warning if a scanned row lacks a field with a default, unless it handles NULL."""
     posts = [{"state": "closed"}, row_without_state, {"state": "open"}]
     defaults = {"posts": ["state"]}
     assert len(warnings_for(posts, sql, defaults=defaults)) == expected_warnings
