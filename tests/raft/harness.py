@@ -1,9 +1,12 @@
-"""Several cores over a network and disks in memory, moved in single small steps.
+"""`World`: a cluster of real Raft cores with an in-memory network and disks, which tests advance in steps.
 
-`World` does what an embedder does, as slowly as a test wants. The writes of a Ready become durable only at
-`sync`, a message arrives only at `deliver`, and an entry is applied only at `apply`. A crash keeps what was
-synced; of the rest it keeps any prefix of the log's writes, and any of the votes. After every input the
-Checker looks at the core and at all nodes together (checker.py).
+A core does no I/O. It returns its writes and messages in a `Ready`, and `World` carries them out as a node
+would, but as slowly as a test wants. Writes become durable only at `sync`, a message arrives only at
+`deliver`, and an entry is applied only at `apply`. The log consists of *frames*, which are batches of
+entries.
+
+A crash keeps what was synced. Of the rest it may keep any prefix of the log's writes, and any of the votes.
+After every input, the `Checker` (checker.py) checks the safety rules of that core and of the whole cluster.
 """
 
 from __future__ import annotations
@@ -22,12 +25,17 @@ from neumann.raft import FrameLog, InitialState, Mode, Raft, RaftConfig, Random,
 from tests.raft.checker import Checker
 from tests.raft.disk import BASE, Disk, Snapshot, members, storage_of
 
-HEARTBEAT_TICKS, ELECTION_TICKS = 2, 8
+HEARTBEAT_TICKS = 2
+ELECTION_TICKS = 8
 
 
 class Packet(NamedTuple):
-    """A message in flight. `incarnation` is the start of the sender that sent it. `sent_at` is
-    `World.serial` at that time; the token of a read comes from the same counter."""
+    """A message in flight.
+
+    Attributes:
+        incarnation: The sender's disk and the number of its start.
+        sent_at: `World.serial` when it was sent. The token of a read comes from the same counter.
+    """
 
     sender: str
     incarnation: Incarnation
@@ -37,7 +45,16 @@ class Packet(NamedTuple):
 
 
 class Node:
-    """One core, its disk, and its Readys that are not durable yet."""
+    """One node of the cluster.
+
+    Attributes:
+        core: Its Raft core, or None while the node is down.
+        frames: The frames of its log, synced or not, by first index.
+        pending: The Readys that wait for `World.sync`.
+        wanted: The snapshot that the core has asked to fetch.
+        reads: The (token, index) of each confirmed read.
+        lost_reads: The tokens of the reads that the core has given up.
+    """
 
     def __init__(self, name: str, disk: Disk) -> None:
         self.name = name
@@ -52,7 +69,7 @@ class Node:
 
     @property
     def up(self) -> Raft:
-        """The running core."""
+        """Return the core, and fail if the node is down."""
         assert self.core is not None, f"{self.name} is down"
         return self.core
 
@@ -62,7 +79,11 @@ class Node:
 
 
 class World:
-    """The cluster. `settle` runs it without trouble; test_chaos.py and the adversary make the trouble."""
+    """A cluster whose nodes are named by letters. `world["a"]` is the core of node a.
+
+    `blank` nodes have an empty disk and are not members yet. `limits` are passed to `RaftConfig`.
+    `settle` and `run` inject no faults; test_chaos.py and the adversary in tests/campaigns do that.
+    """
 
     def __init__(
         self,
@@ -79,14 +100,17 @@ class World:
         self.checker = checker or Checker()
         self.packets: list[Packet] = []
         self.cut: set[tuple[str, str]] = set()
+        """The (sender, receiver) of each link that drops its messages."""
         self.serial = 0
+        """A counter that makes entries, timestamps and read tokens unique."""
         self.disks: dict[bytes, Disk] = {}
         """By storage id, including replaced disks: an acknowledgement may outlive its disk."""
+
         self.nodes: dict[str, Node] = {}
         for name in sorted(voters + learners + blank):
-            stateless = name in blank
-            configuration = Configuration() if stateless else members(voters, learners)
-            disk = Disk(Snapshot(BASE, configuration), has_vote=not stateless, storage_id=storage_of(name))
+            is_blank = name in blank
+            configuration = Configuration() if is_blank else members(voters, learners)
+            disk = Disk(Snapshot(BASE, configuration), has_vote=not is_blank, storage_id=storage_of(name))
             self.nodes[name] = Node(name, disk)
             self.start(name)
 
@@ -104,13 +128,15 @@ class World:
         node = self.nodes[name]
         disk = node.disk
         self.disks[disk.storage_id] = disk
+
         log = FrameLog(disk.base)
-        later = []
+        later_configurations = []
         for frame in disk.frames:
             log.append(frame.header)
             entry = special.decode(frame) if frame.header.kind is Kind.CONFIGURATION else None
             if isinstance(entry, Configuration) and log.last.index > disk.snapshot.point.index:
-                later.append((log.last.index, entry))
+                later_configurations.append((log.last.index, entry))
+
         node.starts += 1
         node.frames = {f.header.first_index: f for f in disk.frames}
         restored = InitialState(
@@ -119,12 +145,13 @@ class World:
             log=log,
             configuration=disk.snapshot.configuration,
             configuration_index=disk.snapshot.point.index,
-            later_configurations=tuple(later),
+            later_configurations=tuple(later_configurations),
             commit_index=disk.snapshot.point.index,
             applied_index=disk.snapshot.point.index,
             floor=disk.floor,
             can_vote=disk.has_vote,
         )
+
         config = RaftConfig(
             name,
             disk.storage_id,
@@ -132,13 +159,14 @@ class World:
             election_ticks=ELECTION_TICKS,
             **self.limits,
         )
+
         node.core = Raft(config, restored, self._timeouts(node))
         node.core.snapshot_published(disk.snapshot.point)
         self.checker.started(node.core)
         self._pump(node)
 
     def _timeouts(self, node: Node) -> Random:
-        """The source of a node's election timeouts."""
+        """Return the source of a node's random election timeouts."""
         return random.Random(f"{self.seed}/{node.name}/{node.starts}")
 
     def crash(self, name: str, keep: float = 0.0) -> None:
@@ -147,6 +175,8 @@ class World:
         for ready in node.pending:
             if ready.vote is not None and self.random.random() < keep:
                 node.disk.vote, node.disk.has_vote = ready.vote, True
+
+        # Writes to the log survive only as a prefix.
         for ready in node.pending:
             if self.random.random() >= keep:
                 break
@@ -156,12 +186,15 @@ class World:
             node.disk.frames += ready.frames[:count]
             if count < len(ready.frames):
                 break
+
         node.pending.clear()
         node.core = None
         node.wanted = None
 
     def wipe(self, name: str, storage_id: bytes, configuration: Configuration | None = None) -> None:
-        """Let a node come back with an empty disk; with a configuration, if it is to be like a new member."""
+        """Restart a node with an empty disk. With a `configuration`, it starts like a new member and may
+        vote.
+        """
         if self.nodes[name].core is not None:
             self.crash(name)
         self.packets = [packet for packet in self.packets if packet.sender != name]
@@ -170,10 +203,14 @@ class World:
         self.start(name)
 
     def corruption(self, name: str, tail_known: bool = True) -> None:
-        """A stopped node loses every frame above its manifest, and keeps the floor that files/log_loss.py
-        would set."""
+        """Make a stopped node lose every frame after its snapshot, as corruption does.
+
+        It gets the floor that files/log_loss.py would set: the position that its log must reach again. That
+        is the old end of the log if `tail_known`, and otherwise lies in a new term.
+        """
         disk = self.nodes[name].disk
         assert self.nodes[name].core is None
+
         if disk.frames:
             last = disk.frames[-1].header
             if tail_known:
@@ -189,7 +226,7 @@ class World:
         self._input(name, lambda core: core.tick())
 
     def propose(self, name: str, count: int = 1, size: int = 8) -> Frame:
-        """Propose a frame of `count` entries that are in no other frame."""
+        """Propose a frame of `count` unique entries of `size` bytes each."""
         entries = []
         for _ in range(count):
             self.serial += 1
@@ -197,6 +234,7 @@ class World:
         return self.propose_frame(name, Kind.DATA, entries)
 
     def propose_special(self, name: str, entry: special.Special) -> Frame:
+        """Propose an entry that writes no row, such as a configuration or a no-op."""
         kind, body = special.encode(entry)
         return self.propose_frame(name, kind, [body])
 
@@ -209,7 +247,7 @@ class World:
         return frame
 
     def read(self, name: str) -> int:
-        """Ask for a read index. The checker compares it with what is committed now."""
+        """Request a linearizable read, and return its token. The result appears in `Node.reads`."""
         self.serial += 1
         token = self.serial
         self.checker.read_asked(token)
@@ -217,14 +255,15 @@ class World:
         return token
 
     def apply(self, name: str, index: int | None = None) -> None:
+        """Tell the core that its log is applied up to `index`, by default the commit index."""
         self._input(name, lambda core: core.applied(core.commit_index if index is None else index))
 
     def change(self, name: str, act: Callable[[Raft], None]) -> None:
-        """Give a core any other input."""
+        """Call `act` with the core, for any input that has no method of its own here."""
         self._input(name, act)
 
     def step(self, name: str, sender: str, message: Message) -> None:
-        """Give a core a hand-made message."""
+        """Give the node `name` a hand-made message from `sender`."""
         self._receive(Packet(sender, Incarnation(storage_of(sender), 1), name, message, self.serial))
 
     def deliver(self, position: int = 0, keep: bool = False) -> None:
@@ -257,18 +296,20 @@ class World:
     # Snapshots.
 
     def snapshot(self, name: str, compact: bool = True) -> None:
-        """Make a manifest at what is applied and durable, then drop the log before it."""
+        """Take a snapshot of what is applied and durable. With `compact`, drop the log before it."""
         node = self.nodes[name]
         core = node.up
         limit = min(core.applied_index, core.durable_index)  # beyond, the disk may hold what was cut
-        durable = [f.header.end for f in node.disk.frames if f.header.last_index <= limit]
-        if not durable or durable[-1] <= node.disk.snapshot.point:
+        durable_ends = [f.header.end for f in node.disk.frames if f.header.last_index <= limit]
+        if not durable_ends or durable_ends[-1] <= node.disk.snapshot.point:
             return
-        point = durable[-1]
+        point = durable_ends[-1]
         index = point.index
         assert core.log.end_at(index) == point, "what is applied is never cut"
+
         node.disk.snapshot = Snapshot(point, configuration_at(core, index))
         self._input(name, lambda core: core.snapshot_published(point))
+
         if compact:
             node.disk.base = point
             node.disk.frames = [f for f in node.disk.frames if f.header.first_index > index]
@@ -276,7 +317,7 @@ class World:
             self._input(name, lambda core: core.compact_to(point))
 
     def fetch(self, name: str) -> bool:
-        """Install the leader's snapshot, if one was offered and exists."""
+        """Install the leader's snapshot, if one was offered and exists. Returns whether it did."""
         node = self.nodes[name]
         if node.core is None or node.wanted is None:
             return False
@@ -288,33 +329,36 @@ class World:
         snapshot = source.disk.snapshot
         if snapshot.point.index <= node.core.commit_index:
             return False
-        keeps = node.core.log.end_at(snapshot.point.index) == snapshot.point
+
+        # The frames after the snapshot stay only if the log contains the snapshot's last entry.
+        log_matches = node.core.log.end_at(snapshot.point.index) == snapshot.point
         node.disk.snapshot = snapshot
         node.disk.base = snapshot.point
-        kept = [f for f in node.disk.frames if keeps and f.header.first_index > snapshot.point.index]
+        kept = [f for f in node.disk.frames if log_matches and f.header.first_index > snapshot.point.index]
         node.disk.frames = kept
         node.frames = {f.header.first_index: f for f in kept}
         self._input(name, lambda core: core.installed(snapshot.point, snapshot.configuration))
         return True
 
-    # Gentle running.
+    # Running without faults.
 
     def settle(self, only: Iterable[str] | None = None) -> None:
-        """Sync and deliver in order until nothing is left (`only`: among these nodes)."""
+        """Sync, fetch snapshots and deliver messages in order until none is left, among `only` or all."""
         names = set(self.nodes) if only is None else set(only)
         self.packets = [p for p in self.packets if (p.sender, p.receiver) not in self.cut]
         for _ in range(10_000):
             for name in sorted(names):
                 self.sync(name)
                 self.fetch(name)
-            mine = [i for i, p in enumerate(self.packets) if p.sender in names and p.receiver in names]
-            if not mine:
+
+            deliverable = [i for i, p in enumerate(self.packets) if p.sender in names and p.receiver in names]
+            if not deliverable:
                 return
-            self.deliver(mine[0])
+            self.deliver(deliverable[0])
         raise AssertionError("the cluster does not come to rest")
 
     def run(self, ticks: int, only: Iterable[str] | None = None) -> None:
-        """Let time pass, and deliver everything in it."""
+        """Tick `only` these nodes, or all, so many times, and settle after each tick."""
         for _ in range(ticks):
             for node in self.running:
                 if only is None or node.name in only:
@@ -322,7 +366,7 @@ class World:
             self.settle(only)
 
     def elect(self, name: str, only: Iterable[str] | None = None) -> None:
-        """Let this node campaign, and commit its NOOP if a majority is in `only`."""
+        """Make this node the leader. Its first entry, a no-op, is committed if a majority is in `only`."""
         self.let_leases_end(name)
         for _ in range(20 * ELECTION_TICKS):
             if self[name].role == "leader":
@@ -333,7 +377,7 @@ class World:
         self.settle(only)
 
     def elect_quietly(self, name: str) -> None:
-        """Deliver only the votes: this node leads, and nobody knows it yet."""
+        """Make this node the leader by delivering only vote messages. No other node knows of it yet."""
         self.let_leases_end(name)
         while self[name].role != "leader":
             self.tick(name)
@@ -346,13 +390,16 @@ class World:
         self.packets.clear()
 
     def let_leases_end(self, candidate: str) -> None:
-        """Let the others forget their leader. What they say about it is lost."""
-        under_way = len(self.packets)
+        """Tick the other non-leaders until they may vote for `candidate`, and discard what they send.
+
+        A follower ignores candidates for an election timeout after it has heard from a leader.
+        """
+        in_flight = len(self.packets)
         for node in self.running:
             for _ in range(ELECTION_TICKS):
                 if node.name != candidate and node.up.role != "leader":
                     self.tick(node.name)
-        del self.packets[under_way:]
+        del self.packets[in_flight:]
 
     def isolate(self, *names: str) -> None:
         """Cut these nodes off from all others, in both directions."""
@@ -362,11 +409,13 @@ class World:
                     self.cut |= {(inside, outside), (outside, inside)}
 
     def heal(self) -> None:
+        """Restore all links."""
         self.cut.clear()
 
-    # What an embedder does.
+    # Driving a core, as a real node does.
 
     def _input(self, name: str, act: Callable[[Raft], object]) -> None:
+        """Give a core one input, carry out its output, and check the safety rules."""
         node = self.nodes[name]
         with self.checker.watching(node.up):
             act(node.up)
@@ -374,34 +423,43 @@ class World:
         self.checker.durable(node)
 
     def _pump(self, node: Node) -> None:
+        """Carry out each Ready of the core. Writes, and the messages that depend on them, wait for `sync`."""
         core = node.up
         while (ready := core.ready()) is not None:
             self.checker.after_ready(self, core, ready)
+
             if ready.truncate_after is not None:
                 cut = ready.truncate_after
                 node.frames = {i: f for i, f in node.frames.items() if f.header.last_index <= cut}
             for frame in ready.frames:
                 node.frames[frame.header.first_index] = frame
+
             node.reads += ready.reads
             node.lost_reads += ready.lost_reads
             node.wanted = ready.need_snapshot or node.wanted
             self._send(node, ready.messages)
-            writes = ready.vote or ready.frames or ready.truncate_after is not None
-            if writes or node.pending:
+
+            # Messages also wait for the writes of earlier Readys.
+            has_writes = ready.vote or ready.frames or ready.truncate_after is not None
+            if has_writes or node.pending:
                 node.pending.append(ready)
+
             else:
                 self._send(node, ready.messages_after_sync)
+
+            # A new leader begins its term with a no-op.
             if ready.role_changed and core.role == "leader" and core.last.term < core.term:
                 self.propose_special(node.name, special.Noop())
 
     def _send(self, node: Node, messages: tuple[tuple[str, Message], ...]) -> None:
         for receiver, message in messages:
-            whole = self._attach_frames(node, message) if isinstance(message, Append) else message
-            if whole is not None:
-                self.checker.sent(node, whole)
-                self.packets.append(Packet(node.name, node.incarnation, receiver, whole, self.serial))
+            complete = self._attach_frames(node, message) if isinstance(message, Append) else message
+            if complete is not None:
+                self.checker.sent(node, complete)
+                self.packets.append(Packet(node.name, node.incarnation, receiver, complete, self.serial))
 
     def _attach_frames(self, node: Node, message: Append) -> Append | None:
+        """Add the frames that an Append names. Returns None if the node no longer has one of them."""
         frames = []
         index = message.prev_index + 1
         while index <= message.last_index:
@@ -431,7 +489,7 @@ def _tell_durable(core: Raft, ready: Ready) -> None:
 
 
 def configuration_at(core: Raft, index: int) -> Configuration:
-    """The configuration in force at `index`, which is not before the log's base."""
+    """Return the configuration in force at `index`, which must not be before the log's base."""
     return core._state.memberships.at(index)
 
 

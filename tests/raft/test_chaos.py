@@ -1,4 +1,9 @@
-"""Random schedules: everything that can go wrong between cores, then calm, in which all must recover."""
+"""Random faults never break Raft's safety rules, and the cluster recovers once they end.
+
+`World` (harness.py) is an in-memory cluster whose nodes are named by letters. It checks the safety rules
+after every step, so the functions here only choose what happens next. Each draws a number in [0, 1), and its
+thresholds set how often each event occurs.
+"""
 
 from __future__ import annotations
 
@@ -21,122 +26,132 @@ def _reconfigure(world: World, name: str) -> None:
     core = world[name]
     if core.configuration_pending:
         return
-    now = core.configuration
+
+    configuration = core.configuration
     target = world.random.choice(sorted(world.nodes))
-    member = now.member(target)
+    member = configuration.member(target)
+
     if member is None:
-        new = now.with_member(members("", target).members[0])
+        changed = configuration.with_member(members("", target).members[0])
     elif member.role == LEARNER:
         if core.progress[target].match_index < max(core.commit_index - 10, 1):
             return  # a blank learner must not be half of a majority
-        new = now.with_member(member._replace(role=VOTER))
-    elif len(now.voters) > 2:
-        new = Configuration(now.without(target).members)
+        changed = configuration.with_member(member._replace(role=VOTER))
+    elif len(configuration.voters) > 2:
+        changed = Configuration(configuration.without(target).members)
     else:
         return
-    world.propose_special(name, new)
+
+    world.propose_special(name, changed)
 
 
-def _lead(world: World, name: str) -> None:
-    """Do something that only a leader may do."""
+def _act_as_leader(world: World, name: str) -> None:
+    """Let the leader do one thing, most often a write or a read."""
     core = world[name]
-    choice = world.random.random()
-    if choice < 0.65 and not core.transferring:
+    roll = world.random.random()
+
+    if roll < 0.65 and not core.transferring:
         world.propose(name, world.random.randint(1, 4), world.random.choice((8, 8, 300)))
-    elif choice < 0.85:
+    elif roll < 0.85:
         world.read(name)
-    elif choice < 0.92 and not core.transferring:
+    elif roll < 0.92 and not core.transferring:
         _reconfigure(world, name)
-    elif choice < 0.95:
+    elif roll < 0.95:
         others = [v for v in core.configuration.voters if v != name]
         if others:
             world.change(name, lambda core: core.transfer_to(world.random.choice(others)))
-    elif choice < 0.96:
+    elif roll < 0.96:
         world.change(name, lambda core: core.step_down("asked"))
-    elif choice < 0.98:
+    elif roll < 0.98:
         world.change(name, lambda core: core.send_held())
     elif core.progress:
         lost = world.random.choice(sorted(core.progress))
         world.change(name, lambda core: report_unreachable(core, lost))
 
 
-def _disturb(world: World) -> None:
-    """Crash, start, cut or heal something, and now and then damage a disk."""
+def _inject_fault(world: World) -> None:
+    """Start or crash a node, report its leader as lost, or cut or heal links. A start may find corruption."""
     name = world.random.choice(sorted(world.nodes))
     node = world.nodes[name]
-    choice = world.random.random()
+    roll = world.random.random()
+
     if node.core is None:
-        others_whole = all(n.disk.floor == (0, 0) for n in world.nodes.values())
-        if choice < 0.15 and others_whole:
+        # A floor other than (0, 0) means that a node has not yet recovered from corruption.
+        no_disk_is_corrupt = all(n.disk.floor == (0, 0) for n in world.nodes.values())
+        if roll < 0.15 and no_disk_is_corrupt:
             world.checker.corrupt = True
             world.corruption(name, tail_known=world.random.random() < 0.5)
         world.start(name)
-    elif choice < 0.1:
+    elif roll < 0.1:
         world.change(name, lambda core: core.leader_lost())
-    elif choice < 0.4:
+    elif roll < 0.4:
         world.crash(name, keep=world.random.choice((0.0, 0.7)))
-    elif choice < 0.6:
+    elif roll < 0.6:
         world.isolate(name)
-    elif choice < 0.75:
+    elif roll < 0.75:
         other = world.random.choice(sorted(world.nodes))
         world.cut.add((name, other))
     else:
         world.heal()
 
 
-def _house_keeping(world: World) -> None:
+def _do_background_work(world: World) -> None:
+    """Let a random node notice data from its leader, apply its log, or take or fetch a snapshot."""
     node = world.random.choice(world.running)
-    choice = world.random.random()
-    if choice < 0.2:
+    roll = world.random.random()
+    if roll < 0.2:
         world.change(node.name, lambda core: core.leader_is_sending())
-    elif choice < 0.7:
+    elif roll < 0.7:
         world.apply(node.name)
-    elif choice < 0.85:
+    elif roll < 0.85:
         world.snapshot(node.name, compact=world.random.random() < 0.7)
     else:
         world.fetch(node.name)
 
 
-def misbehave(world: World, steps: int) -> None:
-    """The scheduler: in each step one thing happens somewhere."""
-    chance = world.random
-    loss = chance.choice((0.0, 0.05, 0.3))
-    trouble = chance.choice((0.0, 0.01, 0.05))
-    in_order = chance.random() < 0.4
+def run_random_steps(world: World, steps: int) -> None:
+    """Choose how hostile this run is, and then let one random thing happen in each step."""
+    rng = world.random
+    loss_rate = rng.choice((0.0, 0.05, 0.3))
+    fault_rate = rng.choice((0.0, 0.01, 0.05))
+    in_order = rng.random() < 0.4
+
     for _ in range(steps):
-        choice = chance.random()
+        roll = rng.random()
         running = world.running
-        if choice < trouble or not running:
-            _disturb(world)
-        elif choice < 0.2:
-            for node in chance.sample(running, chance.randint(1, len(running))):
+        if roll < fault_rate or not running:
+            _inject_fault(world)
+        elif roll < 0.2:
+            for node in rng.sample(running, rng.randint(1, len(running))):
                 world.tick(node.name)
-        elif choice < 0.4:
-            world.sync(chance.choice(running).name, chance.choice((1, None)))
-        elif choice < 0.6:
+        elif roll < 0.4:
+            world.sync(rng.choice(running).name, rng.choice((1, None)))
+        elif roll < 0.6:
             leaders = current_leaders(world)
             if leaders:
-                _lead(world, chance.choice(leaders))
-        elif choice < 0.7:
-            _house_keeping(world)
+                _act_as_leader(world, rng.choice(leaders))
+        elif roll < 0.7:
+            _do_background_work(world)
         else:
-            _deliver_some(world, loss, in_order)
+            _deliver_some(world, loss_rate, in_order)
 
 
-def _deliver_some(world: World, loss: float, in_order: bool) -> None:
-    chance = world.random
-    for _ in range(min(len(world.packets), chance.randint(1, 6))):
-        position = 0 if in_order else chance.randrange(min(len(world.packets), 30))
-        if chance.random() < loss:
+def _deliver_some(world: World, loss_rate: float, in_order: bool) -> None:
+    """Deliver, drop or duplicate up to six messages."""
+    rng = world.random
+    for _ in range(min(len(world.packets), rng.randint(1, 6))):
+        position = 0 if in_order else rng.randrange(min(len(world.packets), 30))
+        if rng.random() < loss_rate:
             del world.packets[position]
         else:
-            world.deliver(position, keep=chance.random() < loss / 2)
+            world.deliver(position, keep=rng.random() < loss_rate / 2)
 
 
 def run_seed(seed: int, voters: str, blank: str) -> World:
+    # The flow limits are small enough for these short logs to reach them.
     limits = {"bytes_in_flight_max": 600, "append_bytes_max": 400, "holds_back": seed % 2}
     world = World(voters, blank=blank, seed=seed, **limits)
-    misbehave(world, STEPS)
+    run_random_steps(world, STEPS)
     recover(world)
     return world
 
@@ -144,7 +159,7 @@ def run_seed(seed: int, voters: str, blank: str) -> World:
 @pytest.mark.parametrize("group", [0, *in_release("campaigns", range(1, 8))])
 @pytest.mark.parametrize(("voters", "blank"), [("abc", "de"), ("abcde", ""), ("ab", "c"), ("a", "bc")])
 def test_random_schedules_keep_every_invariant_and_recover(voters: str, blank: str, group: int) -> None:
-    """Figure 3."""
+    """Figure 3 of the Raft paper. `blank` nodes are not members at first, and may be added."""
     commits = 0
     for seed in range(group * SEEDS_PER_TEST, (group + 1) * SEEDS_PER_TEST):
         try:
@@ -152,4 +167,5 @@ def test_random_schedules_keep_every_invariant_and_recover(voters: str, blank: s
         except AssertionError as error:
             error.add_note(f"run_seed({seed}, {voters!r}, {blank!r})")
             raise
+
     assert commits > SEEDS_PER_TEST * 3, "schedules in which nothing happens test nothing"

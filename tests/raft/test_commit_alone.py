@@ -1,13 +1,18 @@
-"""A leader without other members may commit a durable frame in one step."""
+"""A leader without other members may commit a durable frame (a batch of entries) in one step.
+
+`commits_alone` says whether this shortcut is allowed now, and `commit_alone` takes it. The usual steps are to
+propose the frame, sync it, and take the Ready (the core's output) that reports the commit.
+"""
 
 from __future__ import annotations
 
 from neumann.raft import invariants
-from tests.raft.build import core_with, frames, make_durable, take
+from tests.raft.build import core_with, frames, make_durable, take_ready
 from tests.raft.disk import members
 
 
-def _elected(learners=""):
+def _sole_leader(learners=""):
+    """Return the core of the only voter, once it has elected itself."""
     core = core_with([], configuration=members("b", learners))
     while core.role != "leader":
         assert not core.commits_alone
@@ -17,38 +22,47 @@ def _elected(learners=""):
     return core
 
 
-def _propose(core, count=1):
+def _commit_by_usual_steps(core, count=1):
+    """Commit a frame of `count` entries, and return the Ready that reports the commit."""
     [frame] = frames((core.term, count), after=core.last)
     core.propose(frame)
     assert not core.commits_alone
-    make_durable(core, take(core))
-    assert not core.commits_alone  # the embedder has not heard of the commit yet
-    return take(core)
+    make_durable(core, take_ready(core))
+    assert not core.commits_alone  # no Ready has reported the commit yet
+    return take_ready(core)
 
 
 def test_it_needs_a_committed_entry_of_the_own_term():
-    core = _elected()
+    core = _sole_leader()
     assert not core.commits_alone
-    _propose(core)
+
+    _commit_by_usual_steps(core)
     assert core.commits_alone
+
     core.step_down("test")
     assert not core.commits_alone
 
 
 def test_it_leaves_the_state_of_the_usual_steps():
-    usual, short = _elected(), _elected()
-    assert _propose(usual) == _propose(short)
-    _propose(usual, 3)
-    short.commit_alone(frames((short.term, 3), after=short.last)[0].header)
-    invariants.check(short)
-    assert invariants.observe(short) == invariants.observe(usual)
-    assert short.durable_index == usual.durable_index
-    assert short.ready() is None
-    assert _propose(usual) == _propose(short)
+    usual, shortcut = _sole_leader(), _sole_leader()
+    assert _commit_by_usual_steps(usual) == _commit_by_usual_steps(shortcut)
+
+    # Both commit three entries, each in its own way.
+    _commit_by_usual_steps(usual, 3)
+    [frame] = frames((shortcut.term, 3), after=shortcut.last)
+    shortcut.commit_alone(frame.header)
+    invariants.check(shortcut)
+    assert invariants.observe(shortcut) == invariants.observe(usual)
+    assert shortcut.durable_index == usual.durable_index
+    assert shortcut.ready() is None
+
+    # The next commit is the same in both.
+    assert _commit_by_usual_steps(usual) == _commit_by_usual_steps(shortcut)
 
 
 def test_a_leader_with_a_learner_never_does():
-    core = _elected(learners="a")
-    _propose(core)
+    core = _sole_leader(learners="a")
+    _commit_by_usual_steps(core)
+
     assert core.commit_index == core.last.index
     assert not core.commits_alone

@@ -1,4 +1,8 @@
-"""Majorities, from a table; promotions in pairs."""
+"""Quorum arithmetic: what a majority has reached, who wins a vote, and which learner is promoted next.
+
+Each letter is a node. Learners are promoted in pairs, so that the number of voters stays odd. Only a sole
+voter accepts a single partner, after PARTNER_WAIT_MS.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +13,8 @@ import pytest
 from neumann.raft import quorum
 from neumann.raft.quorum import PARTNER_WAIT_MS, Vote
 from tests.raft.disk import members
+
+VERY_LONG_MS = 10**9
 
 
 @pytest.mark.parametrize(
@@ -22,7 +28,8 @@ def test_reached_by_majority(values: list[int], reached: int) -> None:
 @pytest.mark.parametrize("count", range(1, 6))
 def test_reached_by_majority_is_what_counting_finds(count: int) -> None:
     for values in product(range(4), repeat=count):
-        counted = max(n for n in range(4) if sum(v >= n for v in values) >= quorum.majority(count) or n == 0)
+        majority = quorum.majority(count)
+        counted = max(index for index in range(4) if sum(value >= index for value in values) >= majority)
         assert quorum.reached_by_majority(list(values)) == counted
 
 
@@ -50,36 +57,37 @@ def test_vote_result(voters: str, granted: str, refused: str, result: Vote) -> N
 @pytest.mark.parametrize(
     ("voters", "learners", "caught_up", "waited_ms", "promoted"),
     [
-        ("a", "", "", 0, None),
-        ("a", "b", "b", 0, None),
-        ("a", "b", "b", PARTNER_WAIT_MS - 1, None),
-        ("a", "b", "b", PARTNER_WAIT_MS, "b"),
-        ("a", "b", "", PARTNER_WAIT_MS, None),
-        ("a", "bc", "b", 0, None),
-        ("a", "bc", "c", PARTNER_WAIT_MS, "c"),
-        ("a", "bc", "bc", 0, "b"),
-        ("ab", "c", "c", 0, "c"),
-        ("ab", "c", "", 10**9, None),
-        ("abc", "d", "d", 10**9, None),
-        ("abc", "de", "d", 10**9, None),
-        ("abc", "de", "de", 0, "d"),
-        ("abcd", "e", "e", 0, "e"),
-        ("abcd", "", "", 0, None),
+        pytest.param("a", "", "", 0, None, id="no learner"),
+        pytest.param("a", "b", "b", 0, None, id="lone learner waits"),
+        pytest.param("a", "b", "b", PARTNER_WAIT_MS - 1, None, id="just before the wait ends"),
+        pytest.param("a", "b", "b", PARTNER_WAIT_MS, "b", id="wait has ended"),
+        pytest.param("a", "b", "", PARTNER_WAIT_MS, None, id="not caught up"),
+        pytest.param("a", "bc", "b", 0, None, id="partner lags"),
+        pytest.param("a", "bc", "c", PARTNER_WAIT_MS, "c", id="partner lags for too long"),
+        pytest.param("a", "bc", "bc", 0, "b", id="first of a pair"),
+        pytest.param("ab", "c", "c", 0, "c", id="second of a pair"),
+        pytest.param("ab", "c", "", VERY_LONG_MS, None, id="second has not caught up"),
+        pytest.param("abc", "d", "d", VERY_LONG_MS, None, id="never a fourth voter alone"),
+        pytest.param("abc", "de", "d", VERY_LONG_MS, None, id="three voters wait for the partner"),
+        pytest.param("abc", "de", "de", 0, "d", id="pair for five voters"),
+        pytest.param("abcd", "e", "e", 0, "e", id="fifth voter"),
+        pytest.param("abcd", "", "", 0, None, id="four voters without a learner"),
     ],
 )
 def test_next_promotion(
     voters: str, learners: str, caught_up: str, waited_ms: int, promoted: str | None
 ) -> None:
-    found = quorum.next_promotion(members(voters, learners), set(caught_up), waited_ms)
-    assert found == promoted
+    assert quorum.next_promotion(members(voters, learners), set(caught_up), waited_ms) == promoted
 
 
 def test_five_members_become_five_voters_and_never_four_for_long() -> None:
     configuration = members("a", "bcde")
-    counts = []
-    while (learner := quorum.next_promotion(configuration, set("bcde"), 0)) is not None:
+
+    voter_counts = []
+    while (learner := quorum.next_promotion(configuration, set("bcde"), waited_ms=0)) is not None:
         member = configuration.member(learner)
         assert member is not None
         configuration = configuration.with_member(member._replace(role="voter"))
-        counts.append(len(configuration.voters))
-    assert counts == [2, 3, 4, 5]
+        voter_counts.append(len(configuration.voters))
+
+    assert voter_counts == [2, 3, 4, 5]

@@ -1,7 +1,10 @@
-"""Plays every scenario in scenarios/*.txt, and compares what happens, line by line.
+"""Plays every scenario in scenarios/*.txt, and compares its output with the file, line by line.
 
-`scripts/test tests/raft/test_scenarios.py --rewrite` writes down what happens now; read the difference before
-you commit it. transcript.py has the commands.
+A scenario is a list of *stanzas*: a command to an in-memory Raft cluster, and the events that it causes.
+transcript.py lists the commands.
+
+`scripts/test tests/raft/test_scenarios.py --rewrite` records the current output. Read the diff before you
+commit it.
 """
 
 from __future__ import annotations
@@ -17,12 +20,14 @@ SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
 def test_scenario(path: Path, pytestconfig: pytest.Config) -> None:
-    """Figure 7."""
+    """One of the scenarios is figure 7 of the Raft paper."""
     played = play(path)
     if pytestconfig.getoption("rewrite"):
         path.write_text(write(played))
-    for stanza, now in zip(parse(path.read_text()), played, strict=True):
-        assert stanza.output == now.output, f"{path.name}: {stanza.command}"
+
+    for expected, actual in zip(parse(path.read_text()), played, strict=True):
+        assert expected.output == actual.output, f"{path.name}: {expected.command}"
+
     assert path.read_text() == write(played), "only the layout differs: rewrite it"
 
 
@@ -34,6 +39,7 @@ def test_the_scenarios_are_there() -> None:
 def test_a_story_that_differs_is_found(tmp_path: Path, pytestconfig: pytest.Config) -> None:
     path = tmp_path / "one.txt"
     path.write_text(write([Stanza(["cluster a"], []), Stanza(["tick a"], ["  a is asleep"])]))
+
     if not pytestconfig.getoption("rewrite"):
         with pytest.raises(AssertionError):
             test_scenario(path, pytestconfig)
