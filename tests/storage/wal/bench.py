@@ -1,7 +1,12 @@
-"""A workbench for the tests of the log: consecutive frames, and a node's log, sync mark and manifest.
+"""`Bench`, the harness for the tests of the write-ahead log, and helpers that build and corrupt logs.
 
-`Bench` keeps a model beside the log: what was staged, and what was acknowledged. It handles the sync mark as
-a node does: it lowers the mark before a truncation. Only the test raises it.
+The log stores *frames* (batches of entries) in *segment* files, each of which ends with a *seal*. Frames are
+first *staged* in memory, and then written and synced in a batch. Beside the log, a node keeps a *sync mark*,
+which records how far the log is known to be durable, and a *manifest*, which names the index up to which its
+table files hold the writes.
+
+`Bench` also keeps a model of what was staged and what was acknowledged. Like a node, it lowers the sync mark
+before a truncation. Only the test raises the mark.
 """
 
 from __future__ import annotations
@@ -25,26 +30,29 @@ from tests.sim.disk import SimDisk
 
 CLUSTER = b"c" * 16
 TIMELINE = Timeline(1, 0xABCDEF)
-BASE = LogPoint(0, 0, 4711)
+BASE = LogPoint(index=0, term=0, chain=4711)  # The chain (checksum) value is arbitrary.
 SEGMENT_BYTES = 4096
 ROOT = "/node"
 
 
 def data_frame(after: LogPoint, term: int = 1, entries: int = 1, entry_bytes: int = 40) -> Frame:
-    """A frame of `entries` entries after `after`."""
+    """Return a frame that follows `after`. Its timestamp equals its first index."""
     first = after.index + 1
-    body = [bytes([first % 251 + 1]) * entry_bytes] * entries
+    body = [bytes([first % 251 + 1]) * entry_bytes] * entries  # never zeros, which look unwritten
     return frame_format.encode(Kind.DATA, first, term, first, after.chain, body)
 
 
 def marker_frame(after: LogPoint, term: int = 1, seal: bool = True) -> Frame:
-    """A marker after `after`."""
+    """Return a marker that follows `after`. With `seal`, it ends its segment."""
     kind, body = special.encode(Marker(seal=seal))
     return frame_format.encode(kind, after.index + 1, term, after.index + 1, after.chain, [body])
 
 
 def run_of(after: LogPoint, kinds: str, term: int = 1) -> list[Frame]:
-    """Frames after `after`, one for each letter: "." one entry, "3" three, "S" a seal, "m" a plain marker."""
+    """Return frames that follow `after`, one for each character of `kinds`.
+
+    "." has one entry, a digit that many, "S" is a seal, and "m" a marker that does not seal.
+    """
     frames = []
     for letter in kinds:
         if letter in "Sm":
@@ -57,16 +65,25 @@ def run_of(after: LogPoint, kinds: str, term: int = 1) -> list[Frame]:
 
 
 def end_of(frames: list[Frame], base: LogPoint = BASE) -> LogPoint:
-    """The end of a list of frames."""
+    """Return the end of the last frame, or `base` if there is none."""
     return frames[-1].header.end if frames else base
 
 
 class Bench:
-    """A node's log on `disk`. `staged` and `acknowledged` are what the log should hold; `base` its base."""
+    """A node's log, sync mark and manifest on `disk`.
+
+    Attributes:
+        wal: The directory of the segments.
+        aside: The directory in which recovery saves what it cuts off.
+        manifest_point: The log position of the manifest. No manifest file is written.
+        staged: The frames that the log should hold, written or not.
+        acknowledged: Those of them that the log has reported as durable.
+    """
 
     def __init__(self, disk: Disk, root: str = ROOT) -> None:
         self.disk = disk
-        self.wal, self.aside = f"{root}/raft/wal", f"{root}/aside/now"
+        self.wal = f"{root}/raft/wal"
+        self.aside = f"{root}/aside/now"
         self.manifest_point = BASE
         self.staged: list[Frame] = []
         self.acknowledged: list[Frame] = []
@@ -81,34 +98,38 @@ class Bench:
         return LogFiles(self.disk, self.wal, CLUSTER, TIMELINE)
 
     def create(self) -> Bench:
-        """Make a new log, and then the mark."""
+        """Create an empty log and its sync mark, and return this bench."""
         self.log = Log.create(self.files, BASE, SEGMENT_BYTES)
         self.mark_file.create(self._mark(self.log.synced))
         return self
 
     def restart(self) -> None:
-        """Stop in order, and start again."""
+        """Shut down with an up-to-date sync mark, and open the log again."""
         self.mark()
         self.log.close()
         self.recover()
 
     def recover(self, lose: Callable[[Loss], None] = refuse, durable_index: int = 0) -> Recovery:
-        """Start again on what is on the disk. `lose` decides whether something may be given up."""
+        """Open the log as a starting node does, and reset the model to its frames.
+
+        `lose` is called if entries that were once durable must be discarded. By default it raises Corrupt.
+        """
         mark = self.mark_file.repair()
         expected = Expected(mark, self.manifest_point, durable_index)
         self.log, recovery = Log.recover(self.files, expected, SEGMENT_BYTES, self.aside, lose)
         assert [header.end for header in recovery.headers] == [frame.header.end for frame in self.held()]
+
         self.staged = self.held()
         self.acknowledged = list(self.staged)
         return recovery
 
     def held(self) -> list[Frame]:
-        """All frames that the log holds, read from it."""
+        """Read and return all frames that the log holds."""
         log = self.log
         return list(log.read_frames(log.base.index, log.last.index)) if log.last != log.base else []
 
     def give_up(self, durable_index: int = 0) -> tuple[Recovery, Loss]:
-        """Start again, and give up what is damaged. As in a node, the mark is lowered first."""
+        """Recover, and accept the loss of corrupt entries. As in a node, the mark is lowered first."""
         reported: list[Loss] = []
 
         def lose(loss: Loss) -> None:
@@ -120,7 +141,7 @@ class Bench:
         return recovery, loss
 
     def append(self, kinds: str, term: int = 1, after: int | None = None) -> None:
-        """Truncate after the index `after`, and write a `run_of`, in one batch. The mark stays."""
+        """Truncate after the index `after`, and write the frames `kinds` (see `run_of`), in one batch."""
         self.stage(kinds, term, after)
         self.write()
 
@@ -134,26 +155,38 @@ class Bench:
         self.log.stage(frames, after)
 
     def write(self, batch: WriteBatch | None = None) -> None:
-        """Write what is staged. After that it counts as acknowledged."""
+        """Write and sync `batch`, by default all that is staged. Its frames then count as acknowledged."""
         batch = batch or self.log.take_batch()
         if batch is None:
             return
+
+        # A batch that truncates the log needs the mark lowered first.
         if batch.lower_to is not None:
             index = batch.lower_to.point.index
             self.acknowledged = [f for f in self.acknowledged if f.header.last_index <= index]
-            if self.mark_file.read()[1].index > index:
+            _, mark = self.mark_file.read()
+            if mark.index > index:
                 self.mark(batch.lower_to)
+
+        # Only what the log reports as synced is acknowledged.
         synced = batch.run()
         assert synced == self.log.synced
         self.acknowledged = [f for f in self.staged if f.header.last_index <= synced.point.index]
+
         assert end_of(self.acknowledged, self.log.base) == synced.point
 
     def mark(self, position: Synced | None = None) -> None:
         """Write the sync mark: the durable end of the log, or `position`."""
         self.mark_file.write(self._mark(position or self.log.synced))
 
+    def use_copy_of(self, disk: SimDisk) -> SimDisk:
+        """Continue on a fresh copy of `disk`, so that a test can corrupt the same state in many ways."""
+        self.disk = copy = disk.fork()
+        self.mark_file = Bench(copy).mark_file
+        return copy
+
     def drop(self, index: int) -> None:
-        """Move the manifest to `index`, and drop what it covers."""
+        """Move the manifest to `index`, and delete the segments that it covers."""
         point = self.log.end_at(index)
         assert point is not None
         self.manifest_point = point
@@ -172,7 +205,10 @@ class Bench:
 
 
 def three_segments() -> Bench:
-    """Segments 1..3, 4..8, 9.. : 1, 2, S3 | 4..6, 7, S8 | 9, 10, 11..13; the mark covers 9. It is closed."""
+    """Return a bench with a closed log on a simulated disk. Its sync mark is at index 9.
+
+    The frames of its three segments are 1, 2, seal 3 | 4..6, 7, seal 8 | 9, 10, 11..13.
+    """
     bench = Bench(SimDisk()).create()
     bench.append("..S3.S.")
     bench.mark()
@@ -182,12 +218,12 @@ def three_segments() -> Bench:
 
 
 def paths(bench: Bench) -> list[str]:
-    """The paths of the segments that the log holds."""
+    """Return the paths of the log's segments, oldest first."""
     return [segment.path for segment in bench.log.segments()]
 
 
 def overwrite(disk: Disk, path: str, data: bytes, offset: int = 0, size: int | None = None) -> None:
-    """Write into a file without the log. With `size`, first cut the file, or extend it with zeros."""
+    """Write into a file, bypassing the log. With `size`, first cut the file, or extend it with zeros."""
     file = disk.open(path, write=True)
     if size is not None:
         file.truncate(size)
@@ -195,16 +231,17 @@ def overwrite(disk: Disk, path: str, data: bytes, offset: int = 0, size: int | N
     file.close()
 
 
-def _image(disk: Disk, directory: str) -> dict[str, bytes]:
+def _read_directory(disk: Disk, directory: str) -> dict[str, bytes]:
     return {name: read_file(disk, f"{directory}/{name}") for name in disk.list(directory)}
 
 
 def refused(bench: Bench, match: str) -> str:
-    """Recovery must raise Corrupt and change nothing; returns the message."""
-    before = _image(bench.disk, bench.wal)
+    """Check that recovery raises Corrupt with a remedy, and changes no file. Returns the message."""
+    before = _read_directory(bench.disk, bench.wal)
     with pytest.raises(Corrupt, match=match) as failure:
         bench.recover()
-    assert _image(bench.disk, bench.wal) == before
+
+    assert _read_directory(bench.disk, bench.wal) == before
     assert not bench.disk.exists(bench.aside)
     assert failure.value.remedy
     return str(failure.value)

@@ -1,4 +1,9 @@
-"""The table that distinguishes a torn batch from corruption: one test for each rule."""
+"""`classify` tells a torn write from corruption in the log of a starting node. Each of its rules has cases.
+
+The *sync mark* records how far the log is known to be durable. Bad bytes after it are a torn write, and bad
+bytes up to it are corruption. The *manifest* names the index up to which the table files hold the writes.
+`LogState` documents each field.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +11,7 @@ import pytest
 
 from neumann.storage.wal.classify import RULES, LogState, Verdict, classify
 
+# The readable log has the entries 11..50, and contains the positions of both the manifest and the mark.
 INTACT = LogState(
     base_index=10,
     end_index=50,
@@ -19,22 +25,28 @@ INTACT = LogState(
     files_after=False,
 )
 
-LOST = INTACT._replace(mark_found=False, tail_known=False)
+# Nothing shows how far the log once went.
+UNKNOWN_TAIL = INTACT._replace(mark_found=False, tail_known=False)
 
+# Each row has the name of the rule that must apply, the state of the log, and the verdict.
 CASES = [
+    # Nothing follows the last good frame, and the mark is not after it.
     ("intact", INTACT, Verdict.INTACT),
     ("intact", INTACT._replace(mark_index=50), Verdict.INTACT),
     ("intact", INTACT._replace(mark_index=9, mark_found=False), Verdict.INTACT),
     ("intact", INTACT._replace(mark_index=50, mark_found=False, mark_segment_lost=True), Verdict.INTACT),
+    # Something unreadable follows, but only after the mark.
     ("torn batch", INTACT._replace(bytes_after=True), Verdict.TORN),
     ("torn batch", INTACT._replace(files_after=True), Verdict.TORN),
     ("torn batch", INTACT._replace(mark_index=50, bytes_after=True), Verdict.TORN),
+    # The good frames end before the mark, or the mark's segment is gone.
     ("corrupt below the mark", INTACT._replace(mark_index=51, bytes_after=True), Verdict.CORRUPT),
     ("corrupt below the mark", INTACT._replace(mark_index=51, files_after=True), Verdict.CORRUPT),
     ("corrupt below the mark", INTACT._replace(mark_index=51, mark_found=False), Verdict.CORRUPT),
-    ("ends below the mark", LOST._replace(mark_index=51), Verdict.LOST),
-    ("ends below the mark", LOST._replace(mark_index=51, bytes_after=True), Verdict.LOST),
-    ("mark's segment missing", LOST._replace(mark_index=50, mark_segment_lost=True), Verdict.LOST),
+    ("ends below the mark", UNKNOWN_TAIL._replace(mark_index=51), Verdict.LOST),
+    ("ends below the mark", UNKNOWN_TAIL._replace(mark_index=51, bytes_after=True), Verdict.LOST),
+    ("mark's segment missing", UNKNOWN_TAIL._replace(mark_index=50, mark_segment_lost=True), Verdict.LOST),
+    # The log does not fit the mark or the manifest.
     ("mark not found", INTACT._replace(mark_found=False), Verdict.REFUSED),
     ("mark not found", INTACT._replace(mark_found=False, bytes_after=True), Verdict.REFUSED),
     ("mark not found", INTACT._replace(mark_index=10, mark_found=False), Verdict.REFUSED),

@@ -1,10 +1,18 @@
-"""A single segment: every byte is good, or Corrupt names the file, the offset and the index range."""
+"""`verify_segment` checks one file of the log. It returns a summary, or raises Corrupt with the position.
+
+`Bench` (bench.py) drives a write-ahead log. `bench.append("..3S")` writes one frame (a batch of entries) for
+each character: "." has one entry, a digit that many, "m" is a marker, and "S" is the seal that ends a segment
+file.
+"""
 
 from __future__ import annotations
+
+from contextlib import suppress
 
 import pytest
 
 from neumann.errors import Corrupt
+from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.storage.wal.verify import verify_segment
 from tests.sim.disk import SimDisk
 from tests.storage.wal.bench import Bench
@@ -13,13 +21,14 @@ from tests.storage.wal.bench import Bench
 def test_summaries() -> None:
     bench = Bench(SimDisk()).create()
     bench.append("..S3.")
-    sealed, opened = (verify_segment(bench.disk, info.path) for info in bench.log.segments())
+
+    sealed, unsealed = (verify_segment(bench.disk, info.path) for info in bench.log.segments())
     assert sealed.sealed
-    assert not opened.sealed
+    assert not unsealed.sealed
     assert [header.time_ns for header in sealed.headers] == [1, 2, 3]
-    assert sealed.end == opened.header.previous
-    assert opened.end == bench.log.last
-    assert [info.bytes for info in bench.log.segments()] == [sealed.bytes, opened.bytes]
+    assert sealed.end == unsealed.header.previous
+    assert unsealed.end == bench.log.last
+    assert [info.bytes for info in bench.log.segments()] == [sealed.bytes, unsealed.bytes]
 
 
 @pytest.mark.integration
@@ -28,12 +37,13 @@ def test_every_flipped_bit_of_a_sealed_segment_is_found() -> None:
     bench.append(".3S")
     path = bench.log.segments()[0].path
     assert isinstance(bench.disk, SimDisk)
+
     for offset in range(bench.log.segments()[0].bytes):
         for bit in range(8):
             bench.disk.flip(path, offset, bit)
             with pytest.raises(Corrupt, match=path):
                 verify_segment(bench.disk, path)
-            bench.disk.flip(path, offset, bit)
+            bench.disk.flip(path, offset, bit)  # undo
     verify_segment(bench.disk, path)
 
 
@@ -42,24 +52,27 @@ def test_headers_alone_leave_bodies_unread() -> None:
     bench.append("..S")
     path, offset, length = bench.log.locate(0, 1)[0]
     assert isinstance(bench.disk, SimDisk)
-    bench.disk.flip(path, offset + length - 1, 0)
+    bench.disk.flip(path, offset + length - 1, bit=0)  # the last byte of the first frame's body
+
     assert len(verify_segment(bench.disk, path, bodies=False).headers) == 3
     with pytest.raises(Corrupt, match=r" 1\.\.1 ") as refused:
         verify_segment(bench.disk, path)
-    assert refused.value.detail == {"path": path, "offset": 64, "first_index": 1}
+    assert refused.value.detail == {"path": path, "offset": SEGMENT_HEADER_BYTES, "first_index": 1}
 
 
 def test_a_copy_cut_short() -> None:
+    """A truncated segment passes, as an unsealed one, only if it ends after its header or after a frame."""
     bench = Bench(SimDisk()).create()
     bench.append(".3S")
     info = bench.log.segments()[0]
     file = bench.disk.open(info.path, write=True)
-    whole = {0: False}
-    ends = [64, *(position.offset for position in (bench.log.position(1), bench.log.position(4)))]
-    for size in range(info.bytes - 1, -1, -1):
+    boundaries = [SEGMENT_HEADER_BYTES, bench.log.position(1).offset, bench.log.position(4).offset]
+
+    sizes_read_as_unsealed = []
+    for size in reversed(range(info.bytes)):
         file.truncate(size)
-        try:
-            whole[size] = not verify_segment(bench.disk, info.path).sealed
-        except Corrupt:
-            continue
-    assert [size for size, is_open in whole.items() if is_open] == sorted(ends, reverse=True)
+        with suppress(Corrupt):
+            if not verify_segment(bench.disk, info.path).sealed:
+                sizes_read_as_unsealed.append(size)
+
+    assert sizes_read_as_unsealed == sorted(boundaries, reverse=True)
