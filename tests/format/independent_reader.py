@@ -1,8 +1,10 @@
-"""Reads segments, tables and manifests from the description in docs/internals/format.md alone. It uses no
-line of the product.
+"""A second reader of log segments, table files and manifests, written from docs/internals/format.md alone.
 
-CRC-32C comes from crcmod, MessagePack from msgpack, LZ4 from lz4, BLAKE2b from Python; everything else is
-struct.
+test_independent_reader.py runs it on files that the product wrote, which shows that the page is complete and
+correct. So it must import nothing from the product, and repeats the page's numbers.
+
+A *segment* is a file of the log, and holds *frames*, which are checksummed batches of entries. A *table* is a
+file of sorted rows. A *manifest* lists the tables of one snapshot.
 """
 
 from __future__ import annotations
@@ -21,8 +23,19 @@ _crc_function = crcmod.predefined.mkCrcFun("crc-32c")
 SEGMENT_HEADER = "<8sII16sIQQQI"
 FRAME_HEADER = "<IIIIIBBHQQQ"
 FRAMES_BEGIN = 64
-DATA, MARKER, KINDS = 0, 2, range(9)
-ENTRIES_MAX, BODY_BYTES_MAX = 65536, 16777216
+FRAME_HEADER_BYTES = 48
+ENTRIES_MAX = 65536
+BODY_BYTES_MAX = 16777216
+
+# The kinds of frames.
+DATA = 0
+MARKER = 2
+KINDS = range(9)
+
+TABLE_MAGIC = b"NEUTAB01"  # at both ends of the file
+FOOTER_BYTES = 104
+BLOCK_HEADER_BYTES = 12
+BLOCKS_PER_FILTER = 64
 
 
 class Corrupt(Exception):
@@ -44,70 +57,105 @@ def crc32c(data: bytes) -> int:
     return int(_crc_function(data))
 
 
-def _refuse(offset: int, when: bool, why: str) -> None:
-    if when:
-        raise Corrupt(f"offset {offset}: {why}")
+def _refuse_if(is_bad: bool, offset: int, reason: str) -> None:
+    if is_bad:
+        raise Corrupt(f"offset {offset}: {reason}")
+
+
+class _FrameHeader(NamedTuple):
+    """The fields of FRAME_HEADER. `parent` is the `crc` of the previous frame, which chains the log."""
+
+    crc: int
+    body_crc: int
+    parent: int
+    body_bytes: int
+    entry_count: int
+    kind: int
+    version: int
+    zero: int
+    first_index: int
+    term: int
+    time_ns: int
 
 
 def _contents(body: bytes, kind: int, count: int) -> list[Any]:
-    """The entries of a body; None for each if a sound body can't be decoded: such entries change nothing."""
+    """Return the entries of a frame's body, or None for each if it can't be decoded: those change nothing."""
     try:
-        found = msgpack.unpackb(body, strict_map_key=False) if kind == DATA else [msgpack.unpackb(body)]
+        entries = msgpack.unpackb(body, strict_map_key=False) if kind == DATA else [msgpack.unpackb(body)]
     except (ValueError, TypeError):
-        found = None
-    return found if isinstance(found, list) and len(found) == count else [None] * count
+        entries = None
+    return entries if isinstance(entries, list) and len(entries) == count else [None] * count
 
 
 class Segment:
-    """The bytes of a segment file. Header fields are attributes; reading sets `is_sealed` and `end`."""
+    """A parsed segment header. Reading `entries` also sets `is_sealed`, and `end`, the offset after them."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
         self.is_sealed = False
         self.end = FRAMES_BEGIN
-        _refuse(0, len(data) < FRAMES_BEGIN, "no header")
-        magic, crc, version, self.cluster_id, counter, random, first_index, term, chain = struct.unpack_from(
-            SEGMENT_HEADER, data
-        )
-        _refuse(0, magic != b"NEUWAL\x00\x01", "no segment")
-        _refuse(0, crc != crc32c(data[12:64]), "wrong CRC of the header")
-        _refuse(0, version != 1, "a later version")
+
+        _refuse_if(len(data) < FRAMES_BEGIN, 0, "no header")
+        fields = struct.unpack_from(SEGMENT_HEADER, data)
+        magic, crc, version, self.cluster_id, counter, random, first_index, term, chain = fields
+        _refuse_if(magic != b"NEUWAL\x00\x01", 0, "not a segment")
+        _refuse_if(crc != crc32c(data[12:FRAMES_BEGIN]), 0, "wrong CRC of the header")
+        _refuse_if(version != 1, 0, "a later version")
+
         self.timeline = f"{counter}-{random:016x}"
-        self.first_index, self.previous_term, self.previous_chain = first_index, term, chain
+        self.first_index = first_index
+        self.previous_term = term
+        self.previous_chain = chain
 
     def entries(self) -> Iterator[Entry]:
-        """All entries, in order. At damage it raises Corrupt, after the entries before it."""
-        index, term, chain, time_ns = self.first_index - 1, self.previous_term, self.previous_chain, 0
-        while any(self.data[self.end :]):
-            _refuse(self.end, self.is_sealed, "bytes behind the seal")
-            offset = self.end
-            header = self._frame_header(offset)
-            own_chain, _, parent, body_bytes, count, kind, _, _, first_index, own_term, own_time = header
-            _refuse(offset, parent != chain or first_index != index + 1, "does not follow")
-            _refuse(offset, own_term < term or own_time <= time_ns, "goes back")
-            body = self.data[offset + 48 : offset + 48 + body_bytes]
-            _refuse(offset, len(body) < body_bytes or crc32c(body) != header[1], "wrong CRC of the body")
-            contents = _contents(body, kind, count)
-            for number, content in enumerate(contents):
-                yield Entry(first_index + number, own_term, own_time, kind, content)
-            self.is_sealed = kind == MARKER and contents[0] is not None and contents[0][0]
-            self.end = offset + 48 + body_bytes
-            index, term, chain, time_ns = first_index + count - 1, own_term, own_chain, own_time
-        _refuse(self.end, self.is_sealed and len(self.data) > self.end, "bytes behind the seal")
+        """Yield all entries in order. Raises Corrupt at a bad frame, after the entries before it."""
+        next_index = self.first_index
+        term = self.previous_term
+        chain = self.previous_chain
+        time_ns = 0
 
-    def _frame_header(self, offset: int) -> tuple[int, ...]:
-        _refuse(offset, len(self.data) < offset + 48, "cut short")
-        header = struct.unpack_from(FRAME_HEADER, self.data, offset)
-        crc, _, _, body_bytes, count, kind, version, zero, first_index, term, _ = header
-        _refuse(offset, crc != crc32c(self.data[offset + 4 : offset + 48]), "wrong CRC of a frame's header")
-        _refuse(offset, version != 1 or kind not in KINDS or zero != 0, "unknown version, kind or zero")
-        _refuse(offset, not 0 < count <= ENTRIES_MAX or body_bytes > BODY_BYTES_MAX, "sizes")
-        _refuse(offset, first_index == 0 or term == 0, "no index or term")
+        # An open segment ends with zeros.
+        while any(self.data[self.end :]):
+            offset = self.end
+            _refuse_if(self.is_sealed, offset, "bytes after the seal")
+            header = self._frame_header(offset)
+            _refuse_if(header.parent != chain or header.first_index != next_index, offset, "does not follow")
+            _refuse_if(header.term < term or header.time_ns <= time_ns, offset, "term or time goes back")
+
+            body_begin = offset + FRAME_HEADER_BYTES
+            body = self.data[body_begin : body_begin + header.body_bytes]
+            _refuse_if(len(body) < header.body_bytes, offset, "body cut short")
+            _refuse_if(crc32c(body) != header.body_crc, offset, "wrong CRC of the body")
+            contents = _contents(body, header.kind, header.entry_count)
+            for index, content in enumerate(contents, header.first_index):
+                yield Entry(index, header.term, header.time_ns, header.kind, content)
+
+            # A marker's first field says whether it seals the segment.
+            self.is_sealed = header.kind == MARKER and contents[0] is not None and contents[0][0]
+            self.end = body_begin + header.body_bytes
+            next_index += header.entry_count
+            term = header.term
+            chain = header.crc
+            time_ns = header.time_ns
+
+        _refuse_if(self.is_sealed and len(self.data) > self.end, self.end, "bytes after the seal")
+
+    def _frame_header(self, offset: int) -> _FrameHeader:
+        end = offset + FRAME_HEADER_BYTES
+        _refuse_if(len(self.data) < end, offset, "header cut short")
+        header = _FrameHeader(*struct.unpack_from(FRAME_HEADER, self.data, offset))
+
+        _refuse_if(header.crc != crc32c(self.data[offset + 4 : end]), offset, "wrong CRC of a frame's header")
+        _refuse_if(header.version != 1 or header.kind not in KINDS, offset, "unknown version or kind")
+        _refuse_if(header.zero != 0, offset, "reserved bytes are not zero")
+        _refuse_if(not 0 < header.entry_count <= ENTRIES_MAX, offset, "impossible number of entries")
+        _refuse_if(header.body_bytes > BODY_BYTES_MAX, offset, "body too large")
+        _refuse_if(header.first_index == 0 or header.term == 0, offset, "no index or term")
         return header
 
 
 class Row(NamedTuple):
-    """A row of a table; `value` is None for a tombstone."""
+    """A row. `address` is its table name and key, and `value` is None if it was deleted (a tombstone)."""
 
     address: str
     value: bytes | None
@@ -115,49 +163,73 @@ class Row(NamedTuple):
     time_ns: int
 
 
+def _fingerprint(address: str) -> bytes:
+    return struct.pack("<H", crc32c(address.encode()) % 65536)
+
+
 class Table:
-    """The bytes of a sorted table, all of them checked. `digest` is the one that names the table."""
+    """A parsed and fully checked table file: magic, blocks of rows, filters, index and footer.
+
+    `digest` is the one that names the file, and `ends` has the offset at which each block ends.
+    """
 
     def __init__(self, data: bytes) -> None:
-        _refuse(0, len(data) < 112 or data[:8] != b"NEUTAB01" or data[-8:] != b"NEUTAB01", "no table")
-        footer = struct.unpack("<IIQQQ32s28sI", data[-104:-8])
+        _refuse_if(len(data) < len(TABLE_MAGIC) + FOOTER_BYTES, 0, "too short for a table")
+        _refuse_if(not data.startswith(TABLE_MAGIC) or not data.endswith(TABLE_MAGIC), 0, "not a table")
+
+        # The footer ends with its CRC (4 bytes) and the magic (8 bytes). The CRC covers all but itself.
+        footer_begin = len(data) - FOOTER_BYTES
+        footer = struct.unpack("<IIQQQ32s28sI", data[footer_begin:-8])
         index_bytes, index_crc, row_count, tombstones, raw_bytes, self.digest, zero, crc = footer
-        _refuse(len(data) - 104, crc != crc32c(data[-104:-12] + data[-8:]) or any(zero), "the footer")
-        index_begin = len(data) - 104 - index_bytes
-        index = data[index_begin:-104]
-        _refuse(index_begin, crc32c(index) != index_crc, "wrong CRC of the index")
+        _refuse_if(crc != crc32c(data[footer_begin:-12] + data[-8:]) or any(zero), footer_begin, "bad footer")
+
+        index_begin = footer_begin - index_bytes
+        index = data[index_begin:footer_begin]
+        _refuse_if(crc32c(index) != index_crc, index_begin, "wrong CRC of the index")
         self.first_keys, self.ends, row_ends, last_key = msgpack.unpackb(index)
+
+        # Read each block, and compare it with the index.
         self.rows: list[Row] = []
-        content = hashlib.blake2b(digest_size=32)
-        begin, sizes, prints = 8, 0, []
+        content = b""
+        fingerprints = []
+        begin = len(TABLE_MAGIC)
         for number, (first_key, end) in enumerate(zip(self.first_keys, self.ends, strict=True)):
             block = self._block(data[begin:end], begin)
-            content.update(block)
-            sizes += len(block)
-            rows = [Row(*row) for row in zip(*msgpack.unpackb(block), strict=True)]
-            _refuse(begin, rows[0].address != first_key, "another first address than the index tells")
+            columns = msgpack.unpackb(block)
+            rows = [Row(*row) for row in zip(*columns, strict=True)]
+            content += block
             self.rows += rows
-            prints.append(b"".join(struct.pack("<H", crc32c(r.address.encode()) % 65536) for r in rows))
-            _refuse(begin, row_ends[number] != len(self.rows), "another count than the index tells")
+            fingerprints.append(b"".join(_fingerprint(row.address) for row in rows))
+            _refuse_if(rows[0].address != first_key, begin, "the first address differs from the index")
+            _refuse_if(row_ends[number] != len(self.rows), begin, "the row count differs from the index")
             begin = end
+
+        # Compare all rows with the index and the footer.
         addresses = [row.address for row in self.rows]
-        _refuse(8, addresses != sorted(set(addresses)) or addresses[-1] != last_key, "rows out of order")
-        counts = len(self.rows), sum(row.value is None for row in self.rows), sizes
-        _refuse(index_begin, counts != (row_count, tombstones, raw_bytes), "the footer's counts")
-        _refuse(index_begin, content.digest() != self.digest, "the digest")
-        for first in range(0, len(prints), 64):
-            expected = b"".join(prints[first : first + 64])
-            expected = struct.pack("<I", crc32c(expected)) + expected
-            _refuse(begin, data[begin : begin + len(expected)] != expected, "the filter")
+        is_sorted = addresses == sorted(set(addresses))
+        _refuse_if(not is_sorted or addresses[-1] != last_key, len(TABLE_MAGIC), "rows out of order")
+        counts = len(self.rows), sum(row.value is None for row in self.rows), len(content)
+        _refuse_if(counts != (row_count, tombstones, raw_bytes), index_begin, "wrong counts in the footer")
+        _refuse_if(
+            hashlib.blake2b(content, digest_size=32).digest() != self.digest, index_begin, "wrong digest"
+        )
+
+        # Each filter is a CRC, and the fingerprints of the rows in a group of blocks.
+        for first in range(0, len(fingerprints), BLOCKS_PER_FILTER):
+            group = b"".join(fingerprints[first : first + BLOCKS_PER_FILTER])
+            expected = struct.pack("<I", crc32c(group)) + group
+            _refuse_if(data[begin : begin + len(expected)] != expected, begin, "wrong filter")
             begin += len(expected)
-        _refuse(begin, begin != index_begin, "the index does not follow the filters")
+        _refuse_if(begin != index_begin, begin, "the index does not follow the filters")
 
     @staticmethod
     def _block(stored: bytes, offset: int) -> bytes:
-        _refuse(offset, len(stored) < 12, "a block cut short")
+        """Check one block, and return its decompressed content."""
+        _refuse_if(len(stored) < BLOCK_HEADER_BYTES, offset, "a block cut short")
         crc, raw_bytes, stored_bytes = struct.unpack_from("<III", stored)
-        _refuse(offset, stored_bytes != len(stored) - 12 or crc != crc32c(stored[4:]), "wrong CRC of a block")
-        content: bytes = lz4.block.decompress(stored[12:], uncompressed_size=raw_bytes)
+        _refuse_if(stored_bytes != len(stored) - BLOCK_HEADER_BYTES, offset, "wrong length of a block")
+        _refuse_if(crc != crc32c(stored[4:]), offset, "wrong CRC of a block")
+        content: bytes = lz4.block.decompress(stored[BLOCK_HEADER_BYTES:], uncompressed_size=raw_bytes)
         return content
 
 
@@ -172,22 +244,25 @@ class Snapshot(NamedTuple):
 
 
 def read_manifest(data: bytes) -> Snapshot:
-    """A manifest file's bytes."""
-    _refuse(0, data[:8] != b"NEUMAN01", "no manifest")
+    """Parse a manifest file: 8 bytes of magic, a CRC, the payload's length, and the payload."""
+    _refuse_if(data[:8] != b"NEUMAN01", 0, "not a manifest")
     crc, length = struct.unpack_from("<II", data, 8)
     payload = data[16:]
-    _refuse(8, len(payload) != length or crc != crc32c(data[:8] + data[12:]), "wrong CRC or length")
+    _refuse_if(len(payload) != length or crc != crc32c(data[:8] + data[12:]), 8, "wrong CRC or length")
+
     fields = msgpack.unpackb(payload)
-    (index, term, _), tables, block_bytes = fields[1], fields[6], fields[9]
+    index, term, _ = fields[1]
+    table_digests = [digest for digest, *_ in fields[6]]
+    block_bytes = fields[9]
     layout = hashlib.blake2b(payload, digest_size=32).digest()
-    return Snapshot(index, term, [ref[0] for ref in tables], block_bytes, layout)
+    return Snapshot(index, term, table_digests, block_bytes, layout)
 
 
 def rows_of(snapshot: Snapshot, files: Mapping[bytes, bytes]) -> list[Row]:
-    """The live rows of a snapshot, in order. `files` maps digests to the tables' bytes."""
+    """Return the live rows of a snapshot, in order. `files` maps digests to the tables' bytes."""
     newest: dict[str, Row] = {}
     for digest in reversed(snapshot.tables):
         table = Table(files[digest])
-        _refuse(0, table.digest != digest, "another table than its name tells")
+        _refuse_if(table.digest != digest, 0, "the table's digest differs from its name")
         newest |= {row.address: row for row in table.rows}
     return [newest[address] for address in sorted(newest) if newest[address].value is not None]

@@ -1,7 +1,7 @@
-"""Reads the examples, offset tables and numbers of docs/internals/format.md, and writes its examples.
+"""Reads and rewrites the examples in docs/internals/format.md (the *page*), for test_page.py and examples.py.
 
-An example is a block ```hex NAME. Each line has bytes in hex, then `;` and what they are. A block ```json
-NAME may follow: the same as a value, with bytes in hex.
+An example is a fenced block that begins with "```hex NAME". Each of its lines has bytes in hex, then `;` and
+a label. A block "```json NAME" may follow, with the decoded value.
 """
 
 from __future__ import annotations
@@ -21,7 +21,12 @@ _BLOCK = re.compile(r"^```(hex|json) ([a-z_]+)\n(.*?)^```$", re.MULTILINE | re.D
 
 
 class Example(NamedTuple):
-    """`value` encodes to `data`, which `decode` reads. `parts`: (bytes, name) of its fields, in order."""
+    """One example of the page.
+
+    Attributes:
+        data: The bytes of `value`. `encode` and `decode` convert between the two.
+        parts: The (size in bytes, label) of each field of `data`, in order.
+    """
 
     value: Any
     data: bytes
@@ -31,17 +36,17 @@ class Example(NamedTuple):
 
 
 def blocks(page: str) -> dict[tuple[str, str], str]:
-    """The page's examples: ("hex" or "json", name) -> the block's text."""
+    """Return the text of each example block by ("hex" or "json", name)."""
     return {(kind, name): text for kind, name, text in _BLOCK.findall(page)}
 
 
 def bytes_of(block: str) -> bytes:
-    """The bytes of a hex block."""
+    """Return the bytes of a hex block, without its labels."""
     return bytes.fromhex("".join(line.partition(";")[0] for line in block.splitlines()))
 
 
 def plain(value: Any) -> Any:
-    """A value as the page shows it: NamedTuples as objects, bytes in hex."""
+    """Convert a value for JSON: NamedTuples become objects, and bytes become hex."""
     if isinstance(value, Frame):
         return plain(value.header)
     if isinstance(value, tuple) and hasattr(value, "_asdict"):
@@ -54,9 +59,11 @@ def plain(value: Any) -> Any:
 
 
 def hex_block(example: Example) -> str:
-    """An example's bytes as the page shows them."""
-    lines, offset = [], 0
+    """Format an example's bytes. Each part begins a line, which has its offset and label."""
     assert sum(size for size, _ in example.parts) == len(example.data)
+
+    lines = []
+    offset = 0
     for size, name in example.parts:
         for start in range(offset, offset + size, _LINE_BYTES):
             piece = example.data[start : min(start + _LINE_BYTES, offset + size)].hex()
@@ -67,15 +74,16 @@ def hex_block(example: Example) -> str:
 
 
 def json_block(example: Example) -> str:
-    """An example's value as the page shows it."""
+    """Format an example's value."""
     return _indented(plain(example.value), 0) + "\n"
 
 
 def _indented(value: Any, depth: int) -> str:
-    """JSON on one line if that is short."""
+    """Return JSON on one line if it fits, and otherwise with one item on each line."""
     line = json.dumps(value, ensure_ascii=False)
     if len(line) + depth <= _JSON_COLUMNS or not isinstance(value, dict | list):
         return line
+
     inner = "\n" + " " * (depth + 1)
     if isinstance(value, list):
         return f"[{inner}" + f",{inner}".join(_indented(item, depth + 1) for item in value) + "]"
@@ -84,7 +92,7 @@ def _indented(value: Any, depth: int) -> str:
 
 
 def rewritten(page: str, examples: Mapping[str, Example]) -> str:
-    """The page, with its examples made again."""
+    """Return the page with each example block regenerated."""
 
     def block(match: re.Match[str]) -> str:
         kind, name = match[1], match[2]

@@ -1,4 +1,7 @@
-"""Hypothesis strategies for format/: values that a codec must carry, and bytes that it must refuse."""
+"""Hypothesis strategies for the tests of neumann/format: valid values of each format, and arbitrary input.
+
+The values have the types and shapes that a codec accepts, and need not describe a possible cluster.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ u32 = st.integers(0, 2**32 - 1)
 u64 = st.integers(0, 2**64 - 1)
 ids = st.binary(min_size=16, max_size=16)
 digests = st.binary(min_size=32, max_size=32)
-text = st.text(st.characters(exclude_categories=["Cs"]), max_size=12)
+text = st.text(st.characters(exclude_categories=["Cs"]), max_size=12)  # UTF-8 has no surrogates (Cs)
 _BY_TYPE: dict[type, st.SearchStrategy[Any]] = {
     int: u64,
     bool: st.booleans(),
@@ -33,82 +36,107 @@ _BY_TYPE: dict[type, st.SearchStrategy[Any]] = {
 }
 
 
-def of(cls: Any, **known: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
-    """A NamedTuple of plain fields; `known` replaces some of them."""
-    types = dict(zip(cls._fields, types_of(cls), strict=True))
-    return st.builds(cls, **{n: known[n] if n in known else _BY_TYPE[types[n]] for n in types})
+def tuples_of(cls: Any, **overrides: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+    """Draw a NamedTuple with a value of its type in each field, or from the strategy in `overrides`."""
+    fields = {}
+    for name, field_type in zip(cls._fields, types_of(cls), strict=True):
+        fields[name] = overrides[name] if name in overrides else _BY_TYPE[field_type]
+    return st.builds(cls, **fields)
+
+
+def _short_tuples(elements: st.SearchStrategy[Any], max_size: int) -> st.SearchStrategy[Any]:
+    return st.lists(elements, max_size=max_size).map(tuple)
 
 
 timelines = st.builds(Timeline, u32, u64)
+_node_ids = _short_tuples(text, max_size=2)
 configurations = st.builds(
-    Configuration, st.lists(of(Member), max_size=3).map(tuple), *[st.lists(text, max_size=2).map(tuple)] * 3
+    Configuration, _short_tuples(tuples_of(Member), max_size=3), _node_ids, _node_ids, _node_ids
 )
-_untimed = {name: st.just(0) for name in ("clock_ns", "spread_ns", "clocks")}
-_timed = {"clocks": st.integers(1, 99)}
+
+# Special entries are the log entries that write no row. A marker that publishes also seals and snapshots.
+_without_clock_readings = {name: st.just(0) for name in ("clock_ns", "spread_ns", "clocks")}
+_with_clock_readings = {"clocks": st.integers(1, 99)}
 specials = st.one_of(
     st.just(Noop()),
-    of(Marker, publish=st.just(Publish.NO), **_untimed),
-    of(Marker, publish=st.sampled_from(Publish), seal=st.just(True), snapshot=st.just(True), **_timed),
+    tuples_of(Marker, publish=st.just(Publish.NO), **_without_clock_readings),
+    tuples_of(
+        Marker,
+        publish=st.sampled_from(Publish),
+        seal=st.just(True),
+        snapshot=st.just(True),
+        **_with_clock_readings,
+    ),
     configurations,
-    of(Pause),
-    of(Resume),
-    of(Archived),
-    of(Break),
-    of(Ended, successor=timelines),
+    tuples_of(Pause),
+    tuples_of(Resume),
+    tuples_of(Archived),
+    tuples_of(Break),
+    tuples_of(Ended, successor=timelines),
 )
-identities = of(Identity, timeline=timelines)
-votes = of(Vote)
-marks = of(SyncMark)
-segment_headers = of(
+
+# A node's small files, and the header of a log segment.
+identities = tuples_of(Identity, timeline=timelines)
+votes = tuples_of(Vote)
+marks = tuples_of(SyncMark)
+segment_headers = tuples_of(
     SegmentHeader,
     cluster_id=ids,
     timeline=timelines,
     previous_chain=u32,
     first_index=st.integers(1, 2**64 - 1),
 )
-restored = of(Restored, timeline=timelines)
-diverged = of(Diverged)
+restored = tuples_of(Restored, timeline=timelines)
+diverged = tuples_of(Diverged)
 
 
 @st.composite
 def histories(draw: st.DrawFn) -> History:
-    """One to three timelines, each a child of the one before."""
+    """Draw one to three timelines, each a child of the one before."""
     names = draw(st.lists(timelines, min_size=1, max_size=3, unique=True))
     parents = [None, *names]
     records = tuple(
-        draw(of(HistoryRecord, timeline=st.just(name), parent=st.just(parent)))
+        draw(tuples_of(HistoryRecord, timeline=st.just(name), parent=st.just(parent)))
         for name, parent in zip(names, parents, strict=False)
     )
     return History(draw(ids), records)
 
 
+_compactions = st.builds(Compaction, u64, _short_tuples(digests, max_size=2), st.integers(1, 3))
+_sessions = st.builds(SessionRecord, u64, u64, _short_tuples(st.tuples(u64, u64, u64), max_size=3))
 manifests = st.builds(
     Manifest,
     history=histories(),
-    point=of(LogPoint),
+    point=tuples_of(LogPoint),
     time_ns=u64,
     configuration=configurations,
-    pause=st.none() | of(Pause),
-    archiving=of(Archiving),
-    tables=st.lists(of(TableRef, digest=digests), max_size=3).map(tuple),
-    compaction=st.none()
-    | st.builds(Compaction, u64, st.lists(digests, max_size=2).map(tuple), st.integers(1, 3)),
+    pause=st.none() | tuples_of(Pause),
+    archiving=tuples_of(Archiving),
+    tables=_short_tuples(tuples_of(TableRef, digest=digests), max_size=3),
+    compaction=st.none() | _compactions,
     feature_level=st.integers(1, FEATURE_LEVEL),
     block_bytes=u32,
-    sessions=st.lists(
-        st.builds(SessionRecord, u64, u64, st.lists(st.tuples(u64, u64, u64), max_size=3).map(tuple)),
-        max_size=3,
-    ).map(tuple),
-    term_gaps=st.lists(of(TermGap), max_size=2).map(tuple),
-    ended=st.none() | of(Ended, successor=timelines),
+    sessions=_short_tuples(_sessions, max_size=3),
+    term_gaps=_short_tuples(tuples_of(TermGap), max_size=2),
+    ended=st.none() | tuples_of(Ended, successor=timelines),
 )
-_moves = st.lists(st.tuples(text, text), max_size=3).map(tuple)
-journals = st.builds(Journal, text, _moves, _moves, st.lists(text, max_size=2).map(tuple))
+_moves = _short_tuples(st.tuples(text, text), max_size=3)
+journals = st.builds(Journal, text, _moves, _moves, _short_tuples(text, max_size=2))
 
-_EMPTY_APPEND = of(Append, frames=st.just(())).map(lambda m: m._replace(last_index=m.prev_index))
-messages = st.one_of(*(of(cls) for cls in message.Message.__args__ if cls is not Append), _EMPTY_APPEND)
+# Raft messages. An Append is drawn without frames, so it ends where it begins.
+_heartbeats = tuples_of(Append, frames=st.just(())).map(
+    lambda append: append._replace(last_index=append.prev_index)
+)
+_other_messages = [tuples_of(cls) for cls in message.Message.__args__ if cls is not Append]
+messages = st.one_of(*_other_messages, _heartbeats)
 envelopes = st.builds(
-    Envelope, ids, timelines, text, ids, messages, st.none() | of(MemberReport, snapshot_digest=digests)
+    Envelope,
+    ids,
+    timelines,
+    text,
+    ids,
+    messages,
+    st.none() | tuples_of(MemberReport, snapshot_digest=digests),
 )
 
 plain = st.recursive(
@@ -125,22 +153,22 @@ plain = st.recursive(
 
 
 def packed(value: Any) -> bytes:
-    """The MessagePack of a value."""
+    """Encode a value as MessagePack."""
     data: bytes = msgpack.packb(value, use_bin_type=True)
     return data
 
 
 def unpacked(data: bytes) -> Any:
-    """The value in MessagePack bytes, with arrays as lists."""
+    """Decode MessagePack, with arrays as lists."""
     return msgpack.unpackb(data, strict_map_key=False)
 
 
 def nested(depth: int) -> bytes:
-    """`depth` arrays, one inside the other."""
+    """Return the MessagePack of nil inside `depth` nested arrays."""
     return b"\x91" * depth + b"\xc0"
 
 
 rubbish = st.one_of(
     st.binary(max_size=60), plain.map(packed), st.sampled_from([nested(n) for n in (400, 600, 1100, 9999)])
 )
-"""Bytes that somebody may send: random, well-formed, or nested deeply."""
+"""Arbitrary input: random bytes, any valid MessagePack, or very deep nesting."""

@@ -1,4 +1,9 @@
-"""Sort keys compare as their values do, and no stored value makes them raise."""
+"""The sort keys of `find` compare as their values do, and no stored value makes them raise.
+
+A *sort key* is the bytes by which a field's value is ordered. Its kind says how to read the stored value: as
+it is (PLAIN), or as the text of a DECIMAL or a DATETIME. A row's *position* combines the sort keys of its
+fields with its key. A query's *text equality* is a text that every matching row contains.
+"""
 
 from datetime import timedelta, timezone
 
@@ -15,10 +20,13 @@ NUMBERS = st.integers(-(2**63), 2**64 - 1) | st.floats(allow_nan=False)
 ZONES = st.integers(-23, 23).map(lambda hours: timezone(timedelta(hours=hours)))
 
 
-def check_order(kind, values, stored):
-    for one in values:
-        for other in values:
-            assert (sort_key(kind, stored(one)) < sort_key(kind, stored(other))) == (one < other)
+def check_order(kind, values, to_stored):
+    """Check for each pair of values that the sort keys of their stored forms have the same order."""
+    for left in values:
+        for right in values:
+            left_key = sort_key(kind, to_stored(left))
+            right_key = sort_key(kind, to_stored(right))
+            assert (left_key < right_key) == (left < right)
 
 
 @pytest.mark.integration
@@ -45,14 +53,25 @@ def test_datetimes(values):
 @example(pack_value({"a": "sNaN"}))
 @example(pack_value({"a": "0001-01-01T00:00:00+23:00"}))
 def test_any_row_has_a_position(packed):
-    assert key_at(position_of([Field(("a",), kind) for kind in KINDS], "key", packed)) == "key"
+    field_of_each_kind = [Field(("a",), kind) for kind in KINDS]
+
+    position = position_of(field_of_each_kind, "key", packed)
+
+    assert key_at(position) == "key"
 
 
 def test_the_first_stored_name_wins_and_the_default_comes_last():
     field = Field(("price", "cost"), DECIMAL).with_default("1.0")
     query = make_query("t", {"price": "1.00"}, field_of=lambda _: field)
-    values = [{}, {"cost": 1}, {"price": "2", "cost": 1}, {"price": "one"}, None]
-    assert [query.matches("key", pack_value(value)) for value in values] == [True, True, False, False, False]
+
+    def matches(value):
+        return query.matches("key", pack_value(value))
+
+    assert matches({}), "the default applies"
+    assert matches({"cost": 1}), "the second name applies"
+    assert not matches({"price": "2", "cost": 1}), "the first name wins"
+    assert not matches({"price": "one"})
+    assert not matches(None)
 
 
 SCALARS = st.none() | st.booleans() | NUMBERS | st.text("a\0\xff") | st.binary(max_size=3)
@@ -63,12 +82,12 @@ SCALARS = st.none() | st.booleans() | NUMBERS | st.text("a\0\xff") | st.binary(m
 def test_the_text_equality_of_a_query_holds_for_its_rows(where, order_by):
     query = make_query("t", where, order_by=order_by)
     equality = query.text_equality()
+
     assert bool(equality) == any(value and isinstance(value, str) for value in where.values())
     if equality:
         assert equality.text in pack_value(where)
-        assert equality.prefix == b"".join(
-            field.sort_key_in(where) for field in query.fields[: equality.field_count]
-        )
+        equal_fields = query.fields[: equality.field_count]
+        assert equality.prefix == b"".join(field.sort_key_in(where) for field in equal_fields)
 
 
 def test_a_default_is_not_searched_for_because_rows_need_not_contain_it():
@@ -77,5 +96,7 @@ def test_a_default_is_not_searched_for_because_rows_need_not_contain_it():
 
 
 def test_too_many_fields_are_refused_before_any_is_encoded():
+    where = {str(number): None for number in range(50_000)}
+
     with pytest.raises(BadInput):
-        make_query("t", dict.fromkeys(map(str, range(50_000))), field_of=pytest.fail)
+        make_query("t", where, field_of=pytest.fail)

@@ -1,6 +1,9 @@
-"""Pins the keys of the helpers' jobs, which processes of two releases exchange after an upgrade in place.
+"""Pins the keys of the requests and results that a node exchanges with its helper processes.
 
-Never rename or remove a key here. A new key must be optional, which a trailing "?" marks.
+After an upgrade in place, a running node and its helpers may be of different releases. So never rename or
+remove a key here. A new key must be optional, which a trailing "?" marks.
+
+Each job is a `HelperJob[Request, Result]`, whose two type arguments are TypedDicts.
 """
 
 from __future__ import annotations
@@ -58,6 +61,7 @@ RELEASED_KEYS = {
 
 
 def declared_keys(message_type):
+    """Return the keys of a TypedDict in the notation of RELEASED_KEYS."""
     hints = get_type_hints(message_type, localns={"ClusterInfoReply": ClusterInfoReply}, include_extras=True)
     return " ".join(f"{key}?" if get_origin(hint) is NotRequired else key for key, hint in hints.items())
 

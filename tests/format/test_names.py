@@ -1,4 +1,7 @@
-"""File names: names that we make are parsed again, and no others are."""
+"""The names of data files: each name that the product builds is parsed back, and any other parses to None.
+
+A timeline, one branch of a cluster's history, is a counter and a random number.
+"""
 
 from __future__ import annotations
 
@@ -20,12 +23,12 @@ timelines = st.builds(Timeline, st.integers(1, 99_999_999), strategies.u64)
 def test_there_and_back(timeline: Timeline, first_index: int) -> None:
     assert names.parse_segment(names.segment_name(timeline, first_index)) == (timeline, first_index)
     assert names.parse_history(names.history_name(timeline)) == timeline
-    assert names.parse_manifest(names.manifest_name(first_index, timeline.counter)) == (
-        first_index,
-        timeline.counter,
-    )
-    snapshot = names.snapshot_name(first_index, timeline.counter)
-    assert names.parse_snapshot(snapshot) == (first_index, timeline.counter)
+
+    # Manifests and snapshots are named by two integers.
+    numbers = (first_index, timeline.counter)
+    assert names.parse_manifest(names.manifest_name(*numbers)) == numbers
+    assert names.parse_snapshot(names.snapshot_name(*numbers)) == numbers
+
     assert Timeline.parse(str(timeline)) == timeline
 
 
@@ -48,7 +51,14 @@ def test_other_names_are_none(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["x.wal", "0000001-0-1.wal", f"{'A' * 64}.table", "1-1.manifest.tmp", "1-1.wal\n"]
+    "name",
+    [
+        pytest.param("x.wal", id="no numbers"),
+        pytest.param("0000001-0-1.wal", id="malformed timeline"),
+        pytest.param(f"{'A' * 64}.table", id="upper-case digest"),
+        pytest.param("1-1.manifest.tmp", id="temporary file"),
+        pytest.param("1-1.wal\n", id="trailing newline"),
+    ],
 )
 def test_nearly_right_names_are_none(name: str) -> None:
     for parse in (names.parse_segment, names.parse_manifest, names.parse_table, names.parse_snapshot):

@@ -1,4 +1,7 @@
-"""The names of writers."""
+"""Tells the name that a client chose for itself from the default, `http/PRODUCT@WHO`, which a node assigns.
+
+`name_like` turns any text into a valid name of a writer.
+"""
 
 import pytest
 

@@ -1,5 +1,9 @@
-"""Blocks, index and footer of a sorted table: round trips, with every bit checked (whole files:
-tests/storage/store)."""
+"""The parts of a table file (SSTable) survive a round trip, and any corruption of them is detected.
+
+The file has compressed *blocks* of rows, filters with a fingerprint of each row, an *index* of the blocks,
+and a *footer*. A block's content is four columns: keys, values, revisions and times. tests/storage/store
+tests whole files. `strategies.rubbish` draws arbitrary bytes, and `EXAMPLE` is a file with two rows.
+"""
 
 from __future__ import annotations
 
@@ -18,10 +22,10 @@ from neumann.format.table import Columns, Footer, Index
 from tests.format import strategies
 from tests.format.examples import EXAMPLES
 
-WHERE = "/some/table"
+PATH = "/some/table"
 EXAMPLE = EXAMPLES["table"]
 FOOTER = EXAMPLE.data[-table.FOOTER_BYTES :]
-rows = st.lists(
+columns = st.lists(
     st.tuples(strategies.text, st.none() | st.binary(max_size=9), strategies.u64, strategies.u64),
     min_size=1,
     max_size=9,
@@ -29,61 +33,68 @@ rows = st.lists(
 
 
 @settings(deadline=None, max_examples=40)
-@given(content=rows)
+@given(content=columns)
 def test_a_block(content: Columns) -> None:
     encoded = table.encode_content(content)
-    assert table.decode_rows(table.decode_content(table.encode_block(encoded), WHERE), WHERE) == content
+    assert table.decode_rows(table.decode_content(table.encode_block(encoded), PATH), PATH) == content
 
 
 @settings(deadline=None, max_examples=40)
-@given(content=rows, repeats=st.sampled_from((1, 20)))
+@given(content=columns, repeats=st.sampled_from((1, 20)))
 def test_one_row_is_found_as_in_the_decoded_block(content: Columns, repeats: int) -> None:
-    """The second length has another header. The oracle is decode_rows."""
+    """`find_version` reads one row without decoding the block, and must agree with `decode_rows`.
+
+    Repeating the rows 20 times gives the columns a longer MessagePack array header.
+    """
     content = Columns(*(column * repeats for column in content))
     encoded = table.encode_content(content)
-    whole = table.decode_rows(encoded, WHERE)
-    for position, key in enumerate(whole.keys):
-        assert table.find_version(encoded, position, key) == whole.version(position)
+    decoded = table.decode_rows(encoded, PATH)
+
+    for position, key in enumerate(decoded.keys):
+        assert table.find_version(encoded, position, key) == decoded.version(position)
         assert table.find_version(encoded, position, key + "-") is None
-    assert table.find_version(encoded, len(whole.keys), whole.keys[0]) is None
+
+    assert table.find_version(encoded, len(decoded.keys), decoded.keys[0]) is None
 
 
 def test_one_row_is_not_found_in_what_is_no_block() -> None:
-    """So the caller asks decode_rows, which says what is wrong."""
+    """The caller then uses `decode_rows`, which reports what is wrong."""
     good: list[object] = [["a", "b"], [b"1", b"2"], [3, 4], [5, 6]]
     assert table.find_version(msgpack.packb(good), 1, "b") == (b"2", 4, 6)
+
     for bad in (
-        [*good[:3], [5, 6, 7]],
-        [good[0], [b"1"], *good[2:]],
-        good[:3],
-        [good[0], 1, 2, 3],
+        [*good[:3], [5, 6, 7]],  # a longer column
+        [good[0], [b"1"], *good[2:]],  # a shorter column
+        good[:3],  # a missing column
+        [good[0], 1, 2, 3],  # columns that are not lists
         7,
         {},
         [],
     ):
         assert table.find_version(msgpack.packb(bad), 1, "b") is None
         with pytest.raises(Corrupt):
-            table.decode_rows(msgpack.packb(bad), WHERE)
+            table.decode_rows(msgpack.packb(bad), PATH)
 
 
-def _index_columns(blocks: list[tuple[str, int, int]]) -> tuple[tuple[str, ...], array[int], array[int]]:
+def _index_of(blocks: list[tuple[str, int, int]]) -> Index:
+    """Return the index of blocks that are given as (first key, end offset, rows up to its end)."""
     keys, ends, row_ends = zip(*blocks, strict=True)
-    return keys, array("Q", ends), array("Q", row_ends)
+    return Index(keys, array("Q", ends), array("Q", row_ends), keys[-1])
 
 
 @settings(deadline=None, max_examples=40)
 @given(
-    index=st.lists(st.tuples(strategies.text, strategies.u64, strategies.u64), min_size=1).map(
-        lambda blocks: Index(*_index_columns(blocks), blocks[-1][0])
-    ),
+    index=st.lists(st.tuples(strategies.text, strategies.u64, strategies.u64), min_size=1).map(_index_of),
     counts=st.tuples(strategies.u64, strategies.u64, strategies.u64),
     digest=strategies.digests,
 )
 def test_an_end(index: Index, counts: tuple[int, int, int], digest: bytes) -> None:
+    """The end of a file is its index and footer. `counts` are its rows, tombstones and raw bytes."""
     data = table.encode_end(index, *counts, digest)
-    footer = table.decode_footer(data[-table.FOOTER_BYTES :], WHERE)
+    footer = table.decode_footer(data[-table.FOOTER_BYTES :], PATH)
+
     assert footer == Footer(len(data) - table.FOOTER_BYTES, footer.index_crc, *counts, digest)
-    assert table.decode_index(data[: -table.FOOTER_BYTES], footer, WHERE) == index
+    assert table.decode_index(data[: -table.FOOTER_BYTES], footer, PATH) == index
 
 
 def test_every_flipped_bit_is_corruption() -> None:
@@ -98,46 +109,60 @@ def test_every_flipped_bit_is_corruption() -> None:
 def test_every_length_is_corruption() -> None:
     for size in range(len(EXAMPLE.data)):
         with pytest.raises(Corrupt):
-            table.decode_footer(EXAMPLE.data[:size][-table.FOOTER_BYTES :], WHERE)
+            table.decode_footer(EXAMPLE.data[:size][-table.FOOTER_BYTES :], PATH)
 
 
 def test_a_later_version_is_distinguished_from_corruption() -> None:
-    head, magic = FOOTER[:-12], b"NEUTAB02"
-    with pytest.raises(FormatTooNew, match=WHERE):
-        table.decode_footer(head + struct.pack("<I", crc32c(head + magic)) + magic, WHERE)
+    head = FOOTER[:-12]  # without its CRC (4 bytes) and magic (8)
+    magic = b"NEUTAB02"
+
+    with pytest.raises(FormatTooNew, match=PATH):
+        table.decode_footer(head + struct.pack("<I", crc32c(head + magic)) + magic, PATH)
 
 
 @settings(deadline=None, max_examples=60)
 @given(content=strategies.rubbish)
-@example(content=b"\x94\x01\x00\x00\x00")
-@example(content=b"\x94\x91\x01\x91\x00\x91\x00\x92\x00\x00")
+@example(content=strategies.packed([1, 0, 0, 0]))
+@example(content=strategies.packed([[1], [0], [0], [0, 0]]))
 def test_no_rows_under_a_good_checksum(content: bytes) -> None:
+    """Arbitrary content with a valid checksum is refused, unless it happens to be well formed."""
     try:
-        decoded = table.decode_rows(table.decode_content(table.encode_block(content), WHERE), WHERE)
+        decoded = table.decode_rows(table.decode_content(table.encode_block(content), PATH), PATH)
     except Corrupt as error:
-        assert WHERE in error.message
+        assert PATH in error.message
     else:
-        assert len({len(column) for column in decoded}) == 1, "four columns all the same"
+        assert len({len(column) for column in decoded}) == 1, "the columns have equal lengths"
 
 
 @settings(deadline=None, max_examples=60)
 @given(content=strategies.rubbish)
-@example(content=b"\x94\x01\x00\x00\x00")
-@example(content=b"\x94\x91\x00\x91\x00\x91\x00\x00")
-@example(content=b"\x94\x91\xa0\x91\x00\x91\xff\xa0")
-@example(content=b"\x94\x90\x90\x90\xa0")
+@example(content=strategies.packed([1, 0, 0, 0]))
+@example(content=strategies.packed([[0], [0], [0], 0]))
+@example(content=strategies.packed([[""], [0], [-1], ""]))
+@example(content=strategies.packed([[], [], [], ""]))
 def test_no_index_under_a_good_checksum(content: bytes) -> None:
-    footer = Footer(len(content), crc32c(content), 0, 0, 0, bytes(32))
+    """An arbitrary index with a valid checksum is refused, unless it happens to be well formed."""
+    footer = Footer(
+        index_bytes=len(content),
+        index_crc=crc32c(content),
+        rows=0,
+        tombstones=0,
+        raw_bytes=0,
+        digest=bytes(32),
+    )
     try:
-        decoded = table.decode_index(content, footer, WHERE)
+        decoded = table.decode_index(content, footer, PATH)
     except Corrupt as error:
-        assert WHERE in error.message
+        assert PATH in error.message
     else:
-        assert {*map(type, decoded.first_keys)} == {str}, "an index all the same"
+        assert {*map(type, decoded.first_keys)} == {str}, "the keys are strings"
 
 
 @pytest.mark.integration
 def test_each_fingerprint_is_one_character_at_the_position_of_its_row():
-    """So many rows have nearly every print, and pairs that UTF-16 would join."""
+    """This many rows produce nearly every 16-bit fingerprint, including pairs that UTF-16 would join."""
     rows = [f"t\0{number}" for number in range(200_000)]
-    assert list(table.searchable(table.fingerprints_of(rows))) == list(map(table.fingerprint_of, rows))
+
+    searchable = table.searchable(table.fingerprints_of(rows))
+
+    assert list(searchable) == [table.fingerprint_of(row) for row in rows]

@@ -1,4 +1,4 @@
-"""Times as text."""
+"""`time_text` formats nanoseconds since 1970 as UTC, with a chosen number of fractional digits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Every value that can be stored survives JSON, and comes back as the same bytes."""
+"""Every stored value survives conversion to JSON, and comes back as the same bytes.
+
+Values are stored as MessagePack. What JSON lacks is shown as an object with a tag, such as {"$bytes":
+BASE64}. `to_json` and `from_json` convert between the stored bytes and that form, and `parse` reads JSON
+text.
+"""
 
 from __future__ import annotations
 
@@ -26,6 +31,7 @@ _SCALARS = (
     | st.builds(msgpack.Timestamp, st.integers(0, 2**34), st.integers(0, 10**9 - 1))
 )
 _KEYS = st.text(st.characters(exclude_categories=["Cs"])) | st.integers(0, 9) | st.binary(max_size=4)
+# A user's own keys may look like tags.
 _TAGS = st.sampled_from(["$bytes", "$ext", "$map", "$float", "$msgpack", "$other"])
 _VALUES = st.recursive(
     _SCALARS,
@@ -44,28 +50,28 @@ def test_there_and_back(value: Any) -> None:
 
 @pytest.mark.parametrize("number", [math.inf, -math.inf, math.nan])
 def test_floats_that_json_lacks(number: float) -> None:
-    shown = values.to_json(pack_value(number))
-    assert shown == {"$float": str(number)}
-    assert str(msgpack.unpackb(values.from_json(shown))) == str(number)
+    as_json = values.to_json(pack_value(number))
+    assert as_json == {"$float": str(number)}
+    assert str(msgpack.unpackb(values.from_json(as_json))) == str(number)
 
 
 @pytest.mark.parametrize(
     "value",
     [
-        {"$bytes": "not base64!"},
-        {"$bytes": 5},
-        {"$float": "many"},
-        {"$float": []},
-        {"$ext": [1]},
-        {"$ext": ["x", ""]},
-        {"$ext": [500, ""]},
-        {"$ext": [-1, "AAE="]},
-        {"$map": 5},
-        {"$map": [[1]]},
-        {"$map": [[[1, 2], 3]]},
-        2**64,
-        -(2**63) - 1,
-        "\ud800",
+        pytest.param({"$bytes": "not base64!"}, id="invalid base64"),
+        pytest.param({"$bytes": 5}, id="bytes from a number"),
+        pytest.param({"$float": "many"}, id="invalid float"),
+        pytest.param({"$float": []}, id="float from a list"),
+        pytest.param({"$ext": [1]}, id="ext without data"),
+        pytest.param({"$ext": ["x", ""]}, id="ext code is text"),
+        pytest.param({"$ext": [500, ""]}, id="ext code too large"),
+        pytest.param({"$ext": [-1, "AAE="]}, id="malformed timestamp"),
+        pytest.param({"$map": 5}, id="map from a number"),
+        pytest.param({"$map": [[1]]}, id="map entry without value"),
+        pytest.param({"$map": [[[1, 2], 3]]}, id="list as map key"),
+        pytest.param(2**64, id="integer too large"),
+        pytest.param(-(2**63) - 1, id="integer too small"),
+        pytest.param("\ud800", id="lone surrogate"),
     ],
 )
 def test_values_that_can_not_be_stored(value: Any) -> None:
@@ -74,7 +80,18 @@ def test_values_that_can_not_be_stored(value: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", [b"", b"{", b"NaN", b"[Infinity]", b"\xff", b"1 2", b"9" * 5000, b"[" * 100_000, b'{"a":' * 5000]
+    "text",
+    [
+        pytest.param(b"", id="empty"),
+        pytest.param(b"{", id="incomplete"),
+        pytest.param(b"NaN", id="NaN"),
+        pytest.param(b"[Infinity]", id="Infinity"),
+        pytest.param(b"\xff", id="not UTF-8"),
+        pytest.param(b"1 2", id="two values"),
+        pytest.param(b"9" * 5000, id="too many digits"),
+        pytest.param(b"[" * 100_000, id="deep arrays"),
+        pytest.param(b'{"a":' * 5000, id="deep objects"),
+    ],
 )
 def test_text_that_is_no_json(text: bytes) -> None:
     with pytest.raises(BadInput) as caught:
@@ -86,12 +103,12 @@ def test_text_that_is_no_json(text: bytes) -> None:
 @pytest.mark.parametrize(
     "text",
     [
-        b'{"host_id": 9085e20999}',
-        b"[-1e400]",
-        b"1e-999",
-        b"-0.001e-999",
-        b'{"a": 1, "b": 2, "a": 3}',
-        b'[{"put": {"key": "a"}, "put": {"key": "b"}}]',
+        pytest.param(b'{"host_id": 9085e20999}', id="hex id read as a huge float"),
+        pytest.param(b"[-1e400]", id="overflow"),
+        pytest.param(b"1e-999", id="underflow"),
+        pytest.param(b"-0.001e-999", id="negative underflow"),
+        pytest.param(b'{"a": 1, "b": 2, "a": 3}', id="duplicate key"),
+        pytest.param(b'[{"put": {"key": "a"}, "put": {"key": "b"}}]', id="nested duplicate key"),
     ],
 )
 def test_text_that_would_lose_a_part_of_itself(text: bytes) -> None:
@@ -106,11 +123,16 @@ def test_numbers_that_are_small_or_zero_are_kept() -> None:
 
 @pytest.mark.parametrize("levels", [149, 150, 151, 400, 1000])
 def test_a_value_that_is_nested_deeply_is_shown(levels: int) -> None:
-    """A client of another language may store 1,000 levels. Such a row could not be read over HTTP, and a scan
-    of its table neither."""
-    for begin in (b"\x91", b"\x81\xa1k", b"\x81\x05"):
-        packed = begin * levels + b"\xc0"
+    """Beyond 150 levels, a value is shown under the tag `$msgpack`.
+
+    Bug: a client in another language may store 1,000 levels. Such a row could not be read over HTTP, and its
+    table could not be scanned.
+    """
+    # Each level is [...], {"k": ...} or {5: ...}. The innermost value is nil.
+    for level_prefix in (b"\x91", b"\x81\xa1k", b"\x81\x05"):
+        packed = level_prefix * levels + b"\xc0"
         text = json.dumps(values.to_json(packed))
+
         assert ("$msgpack" in text) == (levels > 150)
         assert values.from_json(values.parse(text.encode())) == packed
 
