@@ -77,7 +77,7 @@ def test_the_examples_belong_together() -> None:
     """Check what the page says about the links between files, in its own bytes."""
     # The segment continues the history, and its second frame is the example frame.
     segment_file = example_bytes("segment")
-    second_frame_offset = segment.SEGMENT_HEADER_BYTES + len(FRAMES[0].data)
+    second_frame_offset = 64 + 49  # the segment's header and the no-op frame, as the page has them
     assert independent_reader.Segment(segment_file).previous_chain == HISTORY.base.chain
     assert segment_file[second_frame_offset:].startswith(example_bytes("frame"))
 

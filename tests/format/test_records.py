@@ -129,7 +129,7 @@ def test_every_other_length_is_corruption(name: str) -> None:
             codec.decode(encoded + extra, PATH)
 
 
-@pytest.mark.parametrize("size", range(segment.SEGMENT_HEADER_BYTES))
+@pytest.mark.parametrize("size", range(64))  # the stored size of a header
 def test_a_segment_s_header_cut_short(size: int) -> None:
     with pytest.raises(Corrupt, match=PATH):
         segment.decode_header(segment.encode_header(SEGMENT_HEADER)[:size], PATH)

@@ -443,7 +443,6 @@ class World:
             has_writes = ready.vote or ready.frames or ready.truncate_after is not None
             if has_writes or node.pending:
                 node.pending.append(ready)
-
             else:
                 self._send(node, ready.messages_after_sync)
 

@@ -382,7 +382,7 @@ def test_a_snapshot_is_requested_again_with_each_offer_until_it_is_installed() -
         assert ready.need_snapshot == offer
         assert ready.messages == (("a", AppendReply(term=1, ok=False, match_index=0, match_term=0, round=3)),)
 
-    # Once it is installed, the follower acknowledges it and ignores further offers.
+    # Once it is installed, the follower acknowledges it, and does not request it again.
     core.installed(END, members("abc", "d"))
     ready = take_ready(core)
     assert ready.messages == (("a", AppendReply(term=1, ok=True, match_index=5, match_term=1, round=0)),)

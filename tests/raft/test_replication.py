@@ -205,6 +205,7 @@ def test_the_flow_limits_hold_and_open_again() -> None:
     assert progress.bytes_in_flight < 500 + 200, "at most one message exceeds the limit"
 
     appends = [p.message for p in world.packets if isinstance(p.message, Append) and p.receiver == "b"]
+    assert any(m.frames for m in appends)
     assert all(sum(len(f.data) for f in m.frames) <= 200 for m in appends)
 
     world.heal()
@@ -306,7 +307,10 @@ def test_an_unreachable_member_is_probed_only_once_a_heartbeat() -> None:
 
 
 def test_a_restarted_follower_is_probed_again() -> None:
-    """A restart may lose acknowledged entries, if the log is corrupt after the node's last snapshot."""
+    """A restart may lose acknowledged entries, if the log is corrupt after the node's last snapshot.
+
+    See "The log" in docs/internals/decisions.md.
+    """
     core = _leader([])
     take_ready(core)
     _acknowledge(core, "a", BASE)

@@ -233,7 +233,6 @@ class Narrator(World):
                 continue
             if node.core is None:
                 self._report(f"{node.name} is down")
-
                 continue
             core = node.core
             follows = f" of {core.leader}" if core.role == "follower" and core.leader else ""

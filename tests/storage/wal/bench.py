@@ -1,9 +1,9 @@
 """`Bench`, the harness for the tests of the write-ahead log, and helpers that build and corrupt logs.
 
-The log stores *frames* (batches of entries) in *segment* files, each of which ends with a *seal*. Frames are
-first *staged* in memory, and then written and synced in a batch. Beside the log, a node keeps a *sync mark*,
-which records how far the log is known to be durable, and a *manifest*, which names the index up to which its
-table files hold the writes.
+The log stores *frames* (batches of entries) in *segment* files. A *seal* ends each but the open one. Frames
+are first *staged* in memory, and then written and synced in a batch. Beside the log, a node keeps a *sync
+mark*, which records how far the log is known to be durable, and a *manifest*, which names the index up to
+which its table files hold the writes.
 
 `Bench` also keeps a model of what was staged and what was acknowledged. Like a node, it lowers the sync mark
 before a truncation. Only the test raises the mark.

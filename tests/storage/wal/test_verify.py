@@ -12,10 +12,11 @@ from contextlib import suppress
 import pytest
 
 from neumann.errors import Corrupt
-from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.storage.wal.verify import verify_segment
 from tests.sim.disk import SimDisk
 from tests.storage.wal.bench import Bench
+
+SEGMENT_HEADER_BYTES = 64  # Part of the stored format, so it is not imported from the product.
 
 
 def test_summaries() -> None:
