@@ -31,7 +31,7 @@ from neumann.format.special import Ended
 from neumann.format.times import time_text
 from tests.backup.steps import before_step
 from tests.support.bits import flip
-from tests.support.cli import files, run_admin
+from tests.support.cli import contents_of, run_admin
 from tests.support.histories import T0
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 from tests.support.months import DAY, Months, files_in
@@ -172,18 +172,18 @@ def test_a_copy_writes_only_its_record_at_the_source_and_cannot_change_its_mode(
     months, offsite, backups_only
 ):
     months.pass_days(3, every=2)
-    before = files(months.path)
+    before = contents_of(months.path)
 
     assert copy_now(months, offsite, backups_only=backups_only).ok
-    [(changed, _)] = files(months.path).items() ^ before.items()
+    [(changed, _)] = contents_of(months.path).items() ^ before.items()
     assert changed.startswith("records/copy/")
     [success] = successful_copies(months.repository())
     assert (success.data_time_ns - T0) // DAY == (2 if backups_only else 3)
 
-    before = files(offsite)
+    before = contents_of(offsite)
     with pytest.raises(RefusedByState):
         copy_now(months, offsite, backups_only=not backups_only)
-    assert files(offsite) == before
+    assert contents_of(offsite) == before
 
 
 def test_a_copy_that_is_overtaken_in_a_table_file_succeeds(months, offsite):
@@ -221,12 +221,12 @@ def test_an_empty_mount_point_is_refused_until_the_copy_starts_over(months, offs
     unmount(offsite)
     link = offsite.with_name("link")
     link.symlink_to(offsite)
-    before = files(months.path)
+    before = contents_of(months.path)
     for target in (offsite, f"{offsite}/", link):
         with pytest.raises(RefusedByState):
             source.copy_to(target, backups_only=backups_only)
     assert [path.name for path in offsite.iterdir()] == ["lost+found"]
-    assert files(months.path) == before
+    assert contents_of(months.path) == before
 
     # With `start_over` it becomes the target, and later copies need no option.
     assert source.copy_to(offsite, backups_only=backups_only, start_over=True).ok
@@ -278,7 +278,7 @@ def test_a_source_without_a_backup_is_refused(months, offsite):
     months.pass_days(1, every=2)
     with pytest.raises(RefusedByState):
         copy_now(months, offsite, backups_only=True)
-    assert not files(offsite)
+    assert not contents_of(offsite)
 
 
 def fail_check(months, backup, kind):

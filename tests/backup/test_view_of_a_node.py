@@ -2,7 +2,7 @@
 
 Commands ask the local node for its timeline, the branch of the history that it is on. `Running` is its
 answer, and a `ClusterView` adds how far it has archived. A node that is not serving cannot show that its
-timeline is still the current one. `own(cluster)` is the id of a cluster's timeline.
+timeline is still the current one. `timeline_of(cluster)` is the id of a cluster's timeline.
 
 `Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
 and archives a row, and takes a verified backup.
@@ -27,7 +27,7 @@ from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, RefusedByState, W
 from neumann.offline.changes.compare import diff
 from neumann.runtime import file_env
 from tests.backup.archive.restored import restored
-from tests.backup.restore.restoring import own
+from tests.backup.restore.restoring import timeline_of
 from tests.support.bits import flip
 from tests.support.histories import T0
 from tests.support.months import DAY, Months, files_in
@@ -47,7 +47,7 @@ def months(tmp_path, monkeypatch):
 @pytest.fixture
 def survivor(months):
     """A node of production that has lost its quorum."""
-    return Running(own(months.cluster), is_serving=False)
+    return Running(timeline_of(months.cluster), is_serving=False)
 
 
 @pytest.fixture
@@ -86,7 +86,7 @@ def test_a_lost_quorum_alone_changes_nothing(months, survivor):
 
 def test_reads_follow_the_repository_and_name_both_timelines(months, survivor, rehearsal):
     followed, [warning] = plan_read(months, survivor)
-    assert followed == own(rehearsal)
+    assert followed == timeline_of(rehearsal)
     assert followed in warning
     assert survivor.timeline in warning
 
@@ -106,9 +106,9 @@ def test_a_read_is_silent_if_something_else_decides(months, survivor, rehearsal)
     earlier = Target(TargetKind.TIME, "earlier", time_ns=months.cluster.frames[0].time_ns)
     assert plan_read(months, survivor, earlier) == (survivor.timeline, [])
     assert plan_read(months, Running(survivor.timeline)) == (survivor.timeline, [])
-    assert plan_read(months, survivor, timeline=own(rehearsal)) == (own(rehearsal), [])
+    assert plan_read(months, survivor, timeline=timeline_of(rehearsal)) == (timeline_of(rehearsal), [])
     retire.retire(months.repository(), [survivor.timeline], T0)
-    assert plan_read(months, survivor) == (own(rehearsal), [])
+    assert plan_read(months, survivor) == (timeline_of(rehearsal), [])
 
 
 def test_neither_timeline_loses_a_backup(months, survivor, rehearsal):
@@ -134,10 +134,10 @@ def test_in_a_conflict_reads_are_refused_and_checks_keep_the_side_of_the_node(mo
     assert report.backup.id == months.cluster.manifest.snapshot_id
     [warning] = report.warnings
     assert survivor.timeline in warning
-    assert own(rehearsal) in warning
+    assert timeline_of(rehearsal) in warning
 
     # Beside a node of the rehearsal, a pin still takes that backup.
-    outdated = Running(own(rehearsal), is_serving=False)
+    outdated = Running(timeline_of(rehearsal), is_serving=False)
     assert manage.pin(months.repository(), "latest", running=outdated).id == report.backup.id
 
     listing = list_repository(months.repository(), KEEP, T0, report)
@@ -147,11 +147,11 @@ def test_in_a_conflict_reads_are_refused_and_checks_keep_the_side_of_the_node(mo
 
 def test_a_time_that_is_too_early_gets_the_windows_of_today(months, rehearsal):
     too_early = Target(TargetKind.TIME, "too early", time_ns=T0 - DAY)
-    for timeline in ("", own(months.cluster)):
+    for timeline in ("", timeline_of(months.cluster)):
         with pytest.raises(BeyondArchive) as refused:
             plan_read(months, NOT_RUNNING, too_early, timeline)
-        assert own(months.cluster) in refused.value.remedy
-        assert (own(rehearsal) in refused.value.remedy) == (not timeline)
+        assert timeline_of(months.cluster) in refused.value.remedy
+        assert (timeline_of(rehearsal) in refused.value.remedy) == (not timeline)
 
 
 def test_a_refused_read_names_the_timeline_of_the_node(months, survivor, rehearsal):
@@ -168,7 +168,7 @@ def test_a_timeline_that_the_repository_lacks_is_disputed_only_in_its_own_cluste
     assert "2-new" in warning
     assert_nothing_expires(months, just_restored)
     assert plan_read(months, Running("2-new", is_serving=False, cluster_id=bytes(16))) == (
-        own(months.cluster),
+        timeline_of(months.cluster),
         [],
     )
 
@@ -178,7 +178,7 @@ def test_a_timeline_that_the_repository_lacks_is_disputed_only_in_its_own_cluste
 
 def node_ahead(months):
     """Return the view of a node that has archived up to index 1000, more than its repository has."""
-    archived = Archived(months.cluster.manifest.history.cluster_id, own(months.cluster), 1000)
+    archived = Archived(months.cluster.manifest.history.cluster_id, timeline_of(months.cluster), 1000)
     return ClusterView(archived, repositories=frozenset([str(months.path)]))
 
 
@@ -235,6 +235,6 @@ def test_a_gap_in_a_rehearsal_does_not_fail_a_backup_of_production(months, survi
     rehearsal = restored(months.cluster, months.cluster.manifest.point.index, f"{months.root}/rehearsal")
     rehearsal.put("later", 1)
     rehearsal.seal()
-    min((months.path / "wal").glob(f"*{own(rehearsal).partition('-')[2]}*.wal")).unlink()
+    min((months.path / "wal").glob(f"*{timeline_of(rehearsal).partition('-')[2]}*.wal")).unlink()
 
     assert failures_and_records(months.repository(), ClusterView(None, survivor)) == ({ArchiveGap}, [])

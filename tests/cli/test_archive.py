@@ -26,7 +26,7 @@ from neumann.format import command
 from neumann.format.frame import Kind
 from neumann.format.times import time_text
 from tests.backup.archive.restored import restored
-from tests.backup.restore.restoring import own as timeline_of
+from tests.backup.restore.restoring import timeline_of
 from tests.support.cli import Admin, Server
 from tests.support.histories import Cluster, rows_in, segment_files
 from tests.support.pushing import make_node

@@ -14,9 +14,8 @@ import pytest
 from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.data_directory import swap
 from neumann.errors import InUse
-from tests.backup.archive.restored import number_of as timeline_number
-from tests.backup.archive.restored import restored
-from tests.backup.restore.restoring import DISK, recover, request, run_restore
+from tests.backup.archive.restored import restored, timeline_number
+from tests.backup.restore.restoring import DISK, recover, restore_options, run_restore
 from tests.support import cluster as servers
 from tests.support.cli import Admin
 from tests.support.histories import Cluster, rows_in
@@ -58,7 +57,7 @@ def test_a_restore_that_was_never_started_is_undone_as_if_it_had_not_been(
     cluster.seal()
     vote = Path(cluster.paths.vote).read_bytes()
 
-    run_restore(request(parse_target(until_index=1), cluster))
+    run_restore(restore_options(parse_target(until_index=1), cluster))
     (aside,) = swap.list_aside(DISK, cluster.root)
 
     assert admin("aside-return", aside.id, "--data-dir", cluster.root, "--yes").code == 0

@@ -14,8 +14,7 @@ from neumann.backup.archive.targets import LATEST, parse_time
 from neumann.errors import ArchiveGap, BeyondArchive
 from neumann.format.special import Marker
 from neumann.format.times import time_text
-from tests.backup.restore.restoring import own as timeline_of
-from tests.backup.restore.restoring import request, run_restore
+from tests.backup.restore.restoring import restore_options, run_restore, timeline_of
 from tests.support.histories import SECOND, Cluster, segment_files
 from tests.support.months import DAY, Months
 
@@ -92,7 +91,7 @@ def test_a_restore_of_latest_continues_the_window(months, is_rolled_back):
     first_ns = roll_back(months) if is_rolled_back else 0
     months.pass_days(1)
     stopped = months.cluster
-    run_restore(request(LATEST, stopped))
+    run_restore(restore_options(LATEST, stopped))
     months.cluster = Cluster.restored(stopped, stopped.root, stopped.rows)
     months.pass_days(1)
 

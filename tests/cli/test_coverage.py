@@ -70,9 +70,8 @@ def test_the_newest_files_are_missing(sole_node: Server, local_admin: Admin, tmp
         assert code == 0, (name, output)
     status = local_admin("cluster-status")
     assert status.code == 0
-    assert (
-        f"{sole_node.archive.parent} is restorable up to 20" in status.out
-    )  # A time follows: the year begins with 20.
+    # A time follows: the year begins with 20.
+    assert f"{sole_node.archive.parent} is restorable up to 20" in status.out
 
     # Without its newest segment, every check fails.
     newest = segment_files(str(sole_node.archive))[-1]

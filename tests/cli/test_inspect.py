@@ -1,7 +1,7 @@
 """`inspect` prints each kind of file, and reports what is wrong with a corrupt one.
 
-`admin(*words)` runs `neumann-admin`. The sample files come from the corruption campaign: `make` runs a node
-and leaves its files, and `kinds` picks one path for each name in `KINDS`.
+`admin(*words)` runs `neumann-admin`. The sample files come from the corruption campaign: `write_stopped_node`
+runs a node and leaves its files, and `kinds` picks one path for each name in `KINDS`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import pytest
 
 from neumann.errors import Corrupt
 from neumann.format import journal, record, table
-from tests.campaigns.corruption.directory import ARCHIVE, ROOT, kinds, load, make
+from tests.campaigns.corruption.directory import ARCHIVE, ROOT, kinds, load, write_stopped_node
 from tests.campaigns.corruption.every import KINDS
 from tests.format.examples import JOURNAL
 from tests.support.cli import Admin
@@ -44,7 +44,7 @@ REPORTED_AS = {
 def paths(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     """The path of one file of each kind."""
     root = tmp_path_factory.mktemp("stopped")
-    asyncio.run(make(root))
+    asyncio.run(write_stopped_node(root))
     return {
         kind: Path(path.replace(ROOT, str(root / "n1")).replace(ARCHIVE, str(root / "archive")))
         for kind, path in kinds(load(root)).items()

@@ -22,7 +22,7 @@ from neumann.backup.restore import execute
 from neumann.errors import NeumannError, OutcomeUnknown
 from neumann.storage.snapshot import renames
 from tests.cli.replaying import add_unreachable_voter, replay
-from tests.support.cli import Admin, files
+from tests.support.cli import Admin, contents_of
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
@@ -81,7 +81,7 @@ def test_a_restore_that_did_not_begin(
 ) -> None:
     root = tmp_path / "node"
     replay(admin, archive, root, "--until-name", "half")
-    before = files(root / "raft")
+    before = contents_of(root / "raft")
 
     with monkeypatch.context() as patch:
         interrupt(patch, execute, "replay_into", before=True)
@@ -89,7 +89,7 @@ def test_a_restore_that_did_not_begin(
 
     assert ended.code == NeumannError.exit_code
     assert "are unchanged" in ended.err
-    assert files(root / "raft") == before
+    assert contents_of(root / "raft") == before
 
 
 def test_a_swap_that_has_begun(admin: Admin, data: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -15,14 +15,14 @@ from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, RefusedByState
 from neumann.format.checksum import crc32c
 from neumann.format.table import decode_content
-from tests.support.cluster import BIN, Ended, run
+from tests.support.cluster import BIN, CommandResult, run
 
 pytestmark = pytest.mark.integration
 
 HOLE_BYTES = 3 * 1024**3
 
 
-def admin(*words: str | Path) -> Ended:
+def admin(*words: str | Path) -> CommandResult:
     """Run `neumann-admin` in a new process, with at most 200 MB of memory for data."""
     return run(["bash", "-c", 'ulimit -d 200000; exec "$@"', "-", BIN / "neumann-admin", *words])
 

@@ -30,7 +30,7 @@ from neumann.format.names import Paths
 from neumann.node.discovery.local_disk import look
 from tests.cli.replaying import add_unreachable_voter
 from tests.support.bits import flip
-from tests.support.cli import Admin, files, find, run_admin
+from tests.support.cli import Admin, contents_of, find, run_admin
 
 pytestmark = pytest.mark.integration
 
@@ -160,7 +160,7 @@ def test_an_empty_or_remote_path_redirects_nothing(
 ) -> None:
     """Bug: with an unset shell variable, a command replaced the state of the configured node."""
     monkeypatch.chdir(data)
-    before = files(data)
+    before = contents_of(data)
     placeholders = {"ARCHIVE": archive, "DATA": data}
     given = [placeholders.get(word, word) for word in words.split()]
     environ = {"NEUMANN_NODE__ID": "n1", "NEUMANN_NODE__DATA_DIR": str(data)}
@@ -168,11 +168,11 @@ def test_an_empty_or_remote_path_redirects_nothing(
     ended = run_admin((*given, "--yes", "--admin", "http://127.0.0.1:1"), environ, monkeypatch)
 
     assert ended.code == BadInput.exit_code
-    assert files(data) == before
+    assert contents_of(data) == before
 
 
 def test_a_restore_sets_aside_what_was_there(admin: Admin, archive: Path, data: Path) -> None:
-    before = files(data / "raft")
+    before = contents_of(data / "raft")
 
     # The restore moves the old state to aside/.
     options = ("--wal-dir", archive, "--data-dir", data, "--until", "latest", "--yes")
@@ -180,14 +180,13 @@ def test_a_restore_sets_aside_what_was_there(admin: Admin, archive: Path, data: 
     assert done["rows"] == 10
     listed = admin("aside-list", "--data-dir", data, "--format", "json").json["aside"]
     assert [aside["id"] for aside in listed] == [done["aside"]]
-    assert files(Path(listed[0]["path"]) / "raft") == before
+    assert contents_of(Path(listed[0]["path"]) / "raft") == before
 
     # aside-return brings it back, and sets the restored state aside in turn.
-    assert (
-        admin("aside-return", done["aside"], "--data-dir", data).code == BadInput.exit_code
-    )  # not confirmed
+    # not confirmed
+    assert admin("aside-return", done["aside"], "--data-dir", data).code == BadInput.exit_code
     returned = admin("aside-return", done["aside"], "--data-dir", data, "--yes", "--format", "json").json
-    assert files(data / "raft") == before
+    assert contents_of(data / "raft") == before
 
     # aside-delete deletes that state.
     assert admin("aside-delete", "another", "--data-dir", data, "--yes").code == NotFound.exit_code

@@ -24,7 +24,7 @@ from neumann.errors import (
 )
 from tests.support import remotes
 from tests.support.cli import Admin, Server, run_admin
-from tests.support.cluster import Ended
+from tests.support.cluster import CommandResult
 
 DEGRADED = 1  # The exit code of cluster-status for that verdict.
 
@@ -90,9 +90,8 @@ def test_values_that_are_no_json(online: Admin) -> None:
     assert refused.code == BadInput.exit_code
     assert "quotes" in refused.err
     assert online("put", "t", "refused", "NaN").code == BadInput.exit_code
-    assert (
-        online("put", "t", "refused", '{"host_id": 9085e20999}').code == BadInput.exit_code
-    )  # It overflows a float.
+    # It overflows a float.
+    assert online("put", "t", "refused", '{"host_id": 9085e20999}').code == BadInput.exit_code
     assert online("get", "t", "refused").code == NotFound.exit_code
 
 
@@ -165,7 +164,7 @@ def test_cluster_info_on_another_host(
     with remotes.ssh_host(tmp_path) as host:
         environ = {"NEUMANN_ADMIN": server.admin_url, **host.environ}
 
-        def cluster_info(*words: object) -> Ended:
+        def cluster_info(*words: object) -> CommandResult:
             return run_admin(("cluster-info", *words), environ, monkeypatch)
 
         # The second run replaces the file.

@@ -18,7 +18,7 @@ from neumann.env.disk import RealDisk
 from neumann.format import history, names
 from neumann.storage.store.manifests import load_newest
 from tests.support.aged_repository import time_of, write_aged
-from tests.support.cli import Server, files
+from tests.support.cli import Server, contents_of
 from tests.support.cluster import BIN, run
 from tests.support.programs import require
 
@@ -56,13 +56,13 @@ def restore(admin, stores, tmp_path, monkeypatch):
     ],
 )
 def test_a_dry_run_names_the_refusal_and_changes_nothing(restore, tmp_path, options):
-    before = files(tmp_path), sorted(tmp_path.rglob("*"))
+    before = contents_of(tmp_path), sorted(tmp_path.rglob("*"))
 
     text = restore(f"{options} --dry-run")
     preview = restore(f"{options} --dry-run --format json")
 
     assert text.code == preview.code == 0
-    assert (files(tmp_path), sorted(tmp_path.rglob("*"))) == before
+    assert (contents_of(tmp_path), sorted(tmp_path.rglob("*"))) == before
 
     # The real restore is refused with the predicted error.
     refusal = preview.json["refusal"]

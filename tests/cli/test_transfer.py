@@ -36,7 +36,7 @@ from neumann.format.times import time_text
 from neumann.offline.tools.export_rows import export_rows
 from tests.cli.breakpoints import admin_held_at
 from tests.support.cli import Admin, Server
-from tests.support.cluster import BIN, Cluster, Ended, must
+from tests.support.cluster import BIN, Cluster, CommandResult, must
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
@@ -299,7 +299,7 @@ PLACES_AS_ROWS = {
 }
 
 
-def import_csv(online: Admin, text: str | bytes, *words: str) -> Ended:
+def import_csv(online: Admin, text: str | bytes, *words: str) -> CommandResult:
     """Import the text from standard input into the table `csv`, with --overwrite."""
     data = text if isinstance(text, bytes) else text.encode()
     return online("import", "-", "--table", "csv", "--overwrite", *words, stdin=data)
@@ -724,7 +724,7 @@ def test_an_enormous_line_is_refused_in_bounded_memory(tmp_path, before, after, 
     command = [BIN / "neumann-admin", "import", file, "--table", "t", "--dry-run", "--format", "json"]
     limited = ["sh", "-c", 'ulimit -v 300000; exec "$@"', "sh", *command]
     done = subprocess.run(limited, capture_output=True, text=True, check=False)
-    ended = Ended(done.returncode, done.stdout, done.stderr)
+    ended = CommandResult(done.returncode, done.stdout, done.stderr)
 
     assert [line for line, _ in reported(ended, "error")] == [2], done.stderr
     assert ended.code == ROWS_REFUSED

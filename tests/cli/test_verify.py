@@ -24,7 +24,7 @@ from neumann.errors import ArchiveGap, BadInput, Corrupt, NotFound, RefusedBySta
 from neumann.format.names import Paths
 from neumann.storage.store.manifests import load_newest, write_manifest
 from tests.support.bits import flip
-from tests.support.cli import Admin, Server, files, find
+from tests.support.cli import Admin, Server, contents_of, find
 
 SECOND_SLOT = 4096  # The vote file and the sync mark have two slots each.
 SEGMENT_HEADER_BYTES = 64
@@ -62,7 +62,7 @@ def test_sound_files_verify(admin: Admin, data: Path) -> None:
 def test_one_flipped_bit_is_found(admin: Admin, data: Path, pattern: str, offset: int) -> None:
     path = find(data, pattern)
     flip(path, offset)
-    before = files(data)
+    before = contents_of(data)
 
     ended = admin("verify-checksums", "--data-dir", data, "--format", "json")
 
@@ -71,7 +71,7 @@ def test_one_flipped_bit_is_found(admin: Admin, data: Path, pattern: str, offset
     assert reported_paths & {str(path), str(path.parent)}
     assert all(corruption["remedy"] for corruption in ended.json["damage"])
     assert "CORRUPT" in admin("verify-checksums", "--data-dir", data).out
-    assert files(data) == before
+    assert contents_of(data) == before
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ def run_program(code, *arguments, python=sys.executable, **options):
     return done
 
 
-def admin(*words):
+def run_admin_process(*words):
     """Run `neumann-admin` in a new process. The result has its exit `code`, `out` and `err`."""
     return run_command([BIN / "neumann-admin", *words])
 

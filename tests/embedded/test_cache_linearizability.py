@@ -18,7 +18,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 import neumann
-from tests.campaigns.history.linear import Illegal, check_key
+from tests.campaigns.history.linear import NotLinearizable, check_key
 from tests.campaigns.history.record import NEVER_NS, Operation, Outcome
 from tests.embedded.cache_load import KEYS
 from tests.support.apps import App, cluster_settings, is_running, node_pid
@@ -365,5 +365,5 @@ def test_a_planted_bug_is_found(tmp_path, bug):
     path = tmp_path / "source/neumann" / file
     path.write_text(path.read_text().replace(correct, planted))
 
-    with pytest.raises(Illegal, match=r"no place for|phantom"):
+    with pytest.raises(NotLinearizable, match=r"no place for|phantom"):
         scenario(tmp_path, source=tmp_path / "source")

@@ -8,7 +8,7 @@ import pytest
 
 import neumann.sync
 from neumann.errors import NotFound
-from tests.embedded.driving import admin, keys
+from tests.embedded.driving import keys, run_admin_process
 
 pytestmark = pytest.mark.integration
 
@@ -29,8 +29,8 @@ def test_the_remedy_restores_a_backup(tmp_path):
 
     # The error's remedy has two commands. After them, the store works and is protected again.
     listing, restore = re.findall(r"neumann-admin ([^;]+)", refused.value.remedy)
-    assert backup.id in admin(*shlex.split(listing)).out
-    assert admin(*shlex.split(restore)).code == 0
+    assert backup.id in run_admin_process(*shlex.split(listing)).out
+    assert run_admin_process(*shlex.split(restore)).code == 0
 
     with neumann.sync.open(data, protect=repo, restore_if_missing=True) as db:
         db.put("t", "b", 1)

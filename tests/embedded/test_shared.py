@@ -25,7 +25,7 @@ import neumann
 import neumann.sync
 from neumann.client.rpc.transport import RpcTransport
 from neumann.errors import BadInput, ConfigError, InUse, NeumannError, TooLarge, Unavailable
-from tests.embedded.driving import admin, run_program
+from tests.embedded.driving import run_admin_process, run_program
 from tests.support.apps import App, cluster_settings, is_running, node_pid
 from tests.support.cluster import Cluster
 from tests.support.polling import wait_until
@@ -394,19 +394,19 @@ def test_neumann_admin_reaches_a_store_without_a_port(tmp_path):
     with neumann.sync.open(data, shared=True) as db:
         db.put("t", "k", {"n": 1})
 
-        status = admin("--data-dir", data, "cluster-status", "--format=json")
+        status = run_admin_process("--data-dir", data, "cluster-status", "--format=json")
         assert json.loads(status.out)["leader"] == "embedded"
 
-        assert admin("put", "t", "other", "2", "--data-dir", data).code == 0
+        assert run_admin_process("put", "t", "other", "2", "--data-dir", data).code == 0
         assert db.get("t", "other").value == 2
 
-        counted = admin("query", "SELECT count(*) FROM t", "--data-dir", data, "--format=json")
+        counted = run_admin_process("query", "SELECT count(*) FROM t", "--data-dir", data, "--format=json")
         assert json.loads(counted.out)["rows"] == [[2]]
 
         (tmp_path / "repo").mkdir()
-        assert admin("backup-create", "--data-dir", data, "--repo", tmp_path / "repo").code == 0
+        assert run_admin_process("backup-create", "--data-dir", data, "--repo", tmp_path / "repo").code == 0
 
     # After the close, no node responds, and the backup has the command's write.
-    assert admin("cluster-status", "--data-dir", data).code == Unavailable.exit_code
+    assert run_admin_process("cluster-status", "--data-dir", data).code == Unavailable.exit_code
     with neumann.Repository(tmp_path / "repo").open_at(until="latest") as past:
         assert past.get("t", "other").value == 2

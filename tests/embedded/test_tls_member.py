@@ -12,7 +12,7 @@ import pytest
 
 import neumann.sync
 from neumann.errors import RefusedByState, Unavailable
-from tests.embedded.driving import admin
+from tests.embedded.driving import run_admin_process
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
@@ -31,7 +31,7 @@ def test_the_printed_rejoin_works_as_long_as_the_members_can_be_asked(tmp_path):
     """Bug: the command lacked --data-dir, and was refused even with it, because it had no certificate."""
     keys = tmp_path / "keys"
     peers = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
-    assert admin("cert-create", "--dir", keys, *(f"{name}=127.0.0.1" for name in peers)).code == 0
+    assert run_admin_process("cert-create", "--dir", keys, *(f"{name}=127.0.0.1" for name in peers)).code == 0
 
     def open_member(name):
         return neumann.sync.open(
@@ -61,14 +61,14 @@ def test_the_printed_rejoin_works_as_long_as_the_members_can_be_asked(tmp_path):
 
         # Without its key, the command cannot ask the members.
         shutil.move(keys / "n3.key", keys / "hidden")
-        assert admin(*rejoin, "--yes").code == RefusedByState.exit_code
+        assert run_admin_process(*rejoin, "--yes").code == RefusedByState.exit_code
         shutil.move(keys / "hidden", keys / "n3.key")
 
-        wait_until(lambda: admin(*rejoin, "--yes").code == 0, "the leader consents", 60)
+        wait_until(lambda: run_admin_process(*rejoin, "--yes").code == 0, "the leader consents", 60)
         with open_member("n3") as n3:
             n3.ready(wait_s=60)
             assert n3.get("t", "k").value == 1
 
     # A stopped cluster need not be asked, so a corrupt record of the TLS settings does not matter.
     (tmp_path / "data of n3/.run/tls.json").write_text("[]")
-    assert admin(*rejoin, "--yes").code == 0
+    assert run_admin_process(*rejoin, "--yes").code == 0

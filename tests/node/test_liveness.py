@@ -302,12 +302,14 @@ def test_fetching_the_same_bytes_again_is_not_progress(fault):
         snapshot = await leader.process.call(leader.node.snapshot())
         world.wipe(follower)
         if fault == "small disk":
-            follower.disk.has_no_room = lambda change: change.what == "write" and ".table" in change.path
+            follower.disk.fails_with_enospc = lambda change: (
+                change.what == "write" and ".table" in change.path
+            )
         else:
             for machine in (leader, other):
                 directory = f"{machine.paths.snapshots}/{snapshot['id']}"
                 name = next(name for name in machine.disk.list(directory) if name.endswith(".table"))
-                machine.rots(f"{directory}/{name}", "table", 100, 0)
+                machine.flip_bit(f"{directory}/{name}", "table", 100, 0)
 
         # It keeps retrying, but the progress that the nodes report stays the same.
         await world.start(follower)

@@ -1,7 +1,8 @@
 """Bug 32: the leader dies between the commit and the response, and the client retries.
 
 A write in a session carries a serial number. The cluster remembers the response to each serial, and gives a
-retry the same response. `World` simulates the cluster, and a `door` is a client's endpoint in its network.
+retry the same response. `World` simulates the cluster, and a `endpoint` is a client's endpoint in its
+network.
 """
 
 from __future__ import annotations
@@ -36,13 +37,13 @@ def _increment_with_lost_responses(seed: str) -> tuple[int, int]:
 
     async def send_until_answered(raw: bytes) -> tuple[int, int]:
         """Try the nodes in turn, and return the (index, outcome) of the first response."""
-        door = world.network.door(None, "client")
+        endpoint = world.network.endpoint(None, "client")
         attempt = 0
         while True:
             attempt += 1
             machine = world.machines[attempt % len(world.machines)]
             try:
-                index, outcome = await door.call(machine.address, "write", [raw], CALL_TIMEOUT_S)
+                index, outcome = await endpoint.call(machine.address, "write", [raw], CALL_TIMEOUT_S)
                 return int(index), int(outcome)
             except NeumannError:
                 await asyncio.sleep(0.05)
@@ -52,7 +53,7 @@ def _increment_with_lost_responses(seed: str) -> tuple[int, int]:
         await world.until(lambda: world.leader() is not None, LIMIT_S, "a leader")
         leading = world.leading()
         call = asyncio.create_task(
-            world.network.door(None, "client").call(leading.address, "write", [raw], CALL_TIMEOUT_S)
+            world.network.endpoint(None, "client").call(leading.address, "write", [raw], CALL_TIMEOUT_S)
         )
         while raw not in world.committed.model.commands.values():
             await asyncio.sleep(0.000_01)  # With a longer step, the response could arrive before the crash.
@@ -62,7 +63,7 @@ def _increment_with_lost_responses(seed: str) -> tuple[int, int]:
         with pytest.raises(OutcomeUnknown):
             await call
 
-        world.network.mend(leading.name, "client")
+        world.network.restore_link(leading.name, "client")
         await world.start(leading)
 
     async def script() -> None:

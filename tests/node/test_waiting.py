@@ -51,7 +51,7 @@ def test_writes_that_wait_for_a_leader_cost_nothing_meanwhile() -> None:
 
         # All writes succeed once the network is repaired.
         for link in cut_links:
-            world.network.mend(*link)
+            world.network.restore_link(*link)
         results = await asyncio.gather(*(process.call(_result_or_error(write)) for write in writes))
         assert not any(isinstance(result, NeumannError) for result in results), results[:3]
 

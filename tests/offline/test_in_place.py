@@ -25,7 +25,7 @@ from neumann.format import command
 from neumann.format import table as table_format
 from neumann.format.frame import Kind
 from neumann.offline.changes import adjacent, compare
-from tests.embedded.driving import admin
+from tests.embedded.driving import run_admin_process
 from tests.support.bits import flip
 from tests.support.bucket import LOCATION, serving
 from tests.support.histories import Cluster
@@ -182,7 +182,7 @@ def test_an_older_backup_replaces_a_corrupt_one(repo, cluster, damage, caplog):
             rows = list(past.scan("t", prefix="k", reverse=reverse))
         assert [row.key for row in rows] == sorted(KEYS, reverse=reverse)
     assert caplog.records
-    result = admin("get", "t", MIDDLE_KEY, "--repo", repo.location, "--until-index", since)
+    result = run_admin_process("get", "t", MIDDLE_KEY, "--repo", repo.location, "--until-index", since)
     assert result.code == 0
     assert result.out.strip() == '"between"'
 
@@ -269,9 +269,8 @@ def test_a_misplaced_filter_hides_no_row(tmp_path):
 
 def test_progress_never_has_a_total_of_zero(repo, cluster):
     index = cluster.manifest.point.index
-    assert not list(
-        repo.diff(index, index, progress=lambda done, total: done / total)
-    )  # Raises for a total of 0.
+    # Raises for a total of 0.
+    assert not list(repo.diff(index, index, progress=lambda done, total: done / total))
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.support.cluster import BIN, ONE_LEADER, Cluster, Ended
+from tests.support.cluster import BIN, ONE_LEADER, Cluster, CommandResult
 from tests.support.name_server import LIVE, NameServers
 
 NODES = "127.0.0.5"
@@ -167,4 +167,4 @@ def _run_program(cluster, program):
     finally:
         os.close(keyboard)
         os.close(terminal)
-    return Ended(done.returncode, done.stdout, done.stderr)
+    return CommandResult(done.returncode, done.stdout, done.stderr)

@@ -17,7 +17,7 @@ from tests.support.bits import flip
 from tests.support.cli import find
 from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, blocks
-from tests.support.standard_tools import PAGE, ByHand
+from tests.support.standard_tools import PAGE, StandardToolsSite
 
 pytestmark = pytest.mark.integration
 
@@ -32,10 +32,10 @@ EXIT_PAUSE_ENDED_EARLY = 9
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Iterator[ByHand]:
+def site(tmp_path: Path) -> Iterator[StandardToolsSite]:
     """One running node after successful jobs. Directories take the place of the ssh host and the bucket."""
     programs.require("curl", "jq", "rsync")
-    site = ByHand(tmp_path, PAGE, {})
+    site = StandardToolsSite(tmp_path, PAGE, {})
     archive = site.repository / "wal"
     for directory in (archive, tmp_path / "bucket", tmp_path / "offsite"):
         directory.mkdir(parents=True)
@@ -58,7 +58,7 @@ def site(tmp_path: Path) -> Iterator[ByHand]:
         site.close()
 
 
-def backup_files(site: ByHand) -> dict[Path, bytes]:
+def backup_files(site: StandardToolsSite) -> dict[Path, bytes]:
     """Read every file that the jobs wrote, also in their working directory, except the log."""
     directories = (site.repository, site.root / "bucket", site.root / "n1/tmp")
     paths = (path for directory in directories for path in directory.rglob("*"))
@@ -69,7 +69,7 @@ def test_every_script_of_the_page_is_tested_here() -> None:
     assert {block.section for block in blocks(PAGE) if block.language == "bash"} == {*NODE_RECIPES, EXPIRY}
 
 
-def test_jobs_fail_without_harm_while_the_node_is_down(site: ByHand) -> None:
+def test_jobs_fail_without_harm_while_the_node_is_down(site: StandardToolsSite) -> None:
     site.cluster.stop()
     site.replaced["--wait 30"] = "--wait 0.1"
     before = backup_files(site)
@@ -88,7 +88,7 @@ def test_jobs_fail_without_harm_while_the_node_is_down(site: ByHand) -> None:
         assert ended.code == 0, ended.out + ended.err
 
 
-def test_a_job_fails_if_one_of_its_later_steps_does(site: ByHand) -> None:
+def test_a_job_fails_if_one_of_its_later_steps_does(site: StandardToolsSite) -> None:
     before = backup_files(site)
 
     # tar succeeds, but its tarball has no rows.
@@ -106,7 +106,7 @@ def test_a_job_fails_if_one_of_its_later_steps_does(site: ByHand) -> None:
     assert site.run_recipe(EXPIRY, "backup").code == EXIT_CORRUPT
 
 
-def test_the_pause_of_an_operator_outlasts_the_job(site: ByHand) -> None:
+def test_the_pause_of_an_operator_outlasts_the_job(site: StandardToolsSite) -> None:
     node = site.cluster["n1"]
     assert node.status()["paused"] is None
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns.advice.steps import steps
+from tests.campaigns.advice.steps import parse_remedy
 from tests.support.bits import flip
 from tests.support.cluster import Cluster, Member
 
@@ -83,7 +83,7 @@ def remedy_of(member: Member) -> str:
 
 def run_remedy(member: Member, line: str) -> None:
     """Run the first command that this line of advice names, taking each of its conditions as true."""
-    command = next(step for step in steps(line, member.id, bool) if step.action == "type")
+    command = next(step for step in parse_remedy(line, member.id, bool) if step.action == "type")
     assert command.nodes == (member.id,)
     member.must_admin(*command.words.split(), "--yes")
 

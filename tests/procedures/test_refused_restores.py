@@ -19,7 +19,7 @@ from neumann.env.disk import RealDisk
 from tests.support import cluster as processes
 from tests.support.bits import flip
 from tests.support.cli import run_admin
-from tests.support.cluster import Ended
+from tests.support.cluster import CommandResult
 from tests.support.histories import Cluster
 from tests.support.months import Months
 from tests.support.pages import DOCS
@@ -27,7 +27,7 @@ from tests.support.pages import DOCS
 pytestmark = pytest.mark.integration
 
 LATEST = ("--until", "latest")
-Restore = Callable[..., Ended]
+Restore = Callable[..., CommandResult]
 
 EXIT_BEYOND_ARCHIVE = 3
 EXIT_GAP = 4
@@ -45,7 +45,7 @@ def exit_codes() -> dict[str, int]:
     return {phrase: int(code) for phrases, code in rows for phrase in re.findall(r"`(.+?)`", phrases)}
 
 
-def assert_listed(ended: Ended | processes.Ended, code: int) -> None:
+def assert_listed(ended: CommandResult | processes.CommandResult, code: int) -> None:
     """Assert the exit code, and that the table lists the command's message under only that code."""
     message = ended.err.rpartition("neumann-admin: ")[2]
     listed_codes = {listed for phrase, listed in exit_codes().items() if phrase in message}

@@ -196,9 +196,8 @@ def test_a_majority_is_lost(cluster: Cluster, node_id: str) -> None:
     restore = shlex.split(command.findall(survivor.admin("cluster-status").out)[0])
     survivor.stop()
     first_attempt = survivor.admin(*restore)
-    assert first_attempt.code == (
-        EXIT_IN_USE if node_id == "n1" else 0
-    )  # The `peers` of n4 lacks only one voter.
+    # The `peers` of n4 lacks only one voter.
+    assert first_attempt.code == (EXIT_IN_USE if node_id == "n1" else 0)
 
     copy_peers(first_attempt.err, *cluster.members)
     survivor.must_admin(*restore)

@@ -17,7 +17,7 @@ import neumann.sync
 from neumann.errors import ArchiveGap
 from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, blocks
-from tests.support.site import NODES, Site, Typed, dialogue
+from tests.support.site import NODES, PageCommand, Site, dialogue
 from tests.support.tiers import in_release
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
@@ -119,7 +119,7 @@ class Rollback(Site):
 
     def run(self, command):
         """Run a command on n1 that must succeed, and return its output."""
-        return self.type(Typed(("n1",), command, "...\n"), KEEP.line)
+        return self.type(PageCommand(("n1",), command, "...\n"), KEEP.line)
 
     def put_expiring(self, key):
         """Write a row that expires in an hour.

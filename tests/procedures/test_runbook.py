@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support import programs
-from tests.support.cluster import BIN, Cluster, Ended, Member, run
+from tests.support.cluster import BIN, Cluster, CommandResult, Member, run
 
 pytestmark = pytest.mark.integration
 
@@ -38,7 +38,7 @@ def node(cluster: Cluster, request: pytest.FixtureRequest) -> Member:
     return cluster[request.param]
 
 
-def run_shell(node: Member, line: str) -> Ended:
+def run_shell(node: Member, line: str) -> CommandResult:
     """Run a shell line in which http://NODE and `neumann-admin` both address this node."""
     environ = {**node.environ, "PATH": f"{BIN}:{os.environ['PATH']}"}
     return run(["bash", "-o", "pipefail", "-c", line.replace("http://NODE", node.admin_url)], environ)
@@ -72,9 +72,8 @@ def test_pause_and_resume(node: Member) -> None:
     assert refused.out == "503"
 
     assert run_shell(node, "neumann-admin resume-writes").code == 0
-    assert (
-        run_shell(node, "neumann-admin resume-writes").code == EXIT_REFUSED
-    )  # Writes are not paused any more.
+    # Writes are not paused any more.
+    assert run_shell(node, "neumann-admin resume-writes").code == EXIT_REFUSED
     accepted = run_shell(node, "curl -s -o /dev/null -w '%{http_code}' -X PUT -d 1 http://NODE/kv/t/paused")
     assert accepted.out == "200"
 

@@ -21,7 +21,7 @@ from tests.support import programs, remotes
 from tests.support.cluster import Cluster
 from tests.support.pages import blocks
 from tests.support.site import Site
-from tests.support.standard_tools import PAGE, ByHand
+from tests.support.standard_tools import PAGE, StandardToolsSite
 
 pytestmark = pytest.mark.integration
 
@@ -78,7 +78,7 @@ adopted ...
 
 
 @pytest.fixture
-def site(tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ByHand]:
+def site(tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[StandardToolsSite]:
     """The page's machines, with its configuration and `cp` as the archive command. No node has started."""
     programs.require("curl", "jq", "rsync", "aws")
     repository = tmp_path / "backup/backups/neumann"
@@ -87,7 +87,7 @@ def site(tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch) -> 
     [cp_command] = re.findall(r"`(cp %p .*?)`", PAGE.read_text())  # test_destinations.py runs wal-push.
     sections["wal"]["archive_command"] = cp_command.replace("/mnt/backup", str(repository))
 
-    site = ByHand(tmp_path, PAGE, sections)
+    site = StandardToolsSite(tmp_path, PAGE, sections)
     (repository / "wal").mkdir(parents=True)  # as the page says
     (tmp_path / "sshd").mkdir()
     with remotes.ssh_host(tmp_path / "sshd") as host, remotes.store() as bucket:
@@ -122,7 +122,7 @@ def test_a_compressed_archive(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_the_page(site: ByHand) -> None:
+def test_the_page(site: StandardToolsSite) -> None:
     site.cluster.start("--bootstrap")
     site.cluster.wait_voters(3)
     for number in range(20):

@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 
-from tests.campaigns.advice.steps import steps
+from tests.campaigns.advice.steps import parse_remedy
 from tests.support.cluster import BIN, Cluster, must
 from tests.support.polling import wait_until
 from tests.support.process import Process
@@ -35,7 +35,7 @@ def wait_for_remedy(command, member, path="/health"):
 
 def run_printed(command, remedy, *options):
     """Run the remedy's step with this command, exactly as printed except for the further `options`."""
-    step = next(step for step in steps(remedy, "", lambda _: True) if step.words.startswith(command))
+    step = next(step for step in parse_remedy(remedy, "", lambda _: True) if step.words.startswith(command))
     must([BIN / "neumann-admin", *shlex.split(step.words), *options])
 
 

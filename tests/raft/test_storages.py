@@ -87,9 +87,8 @@ def test_a_vote_for_another_storage_of_this_node_is_not_counted() -> None:
     for pre, before, after in ((True, "precandidate", "candidate"), (False, "candidate", "leader")):
         while core.role == "follower":
             core.tick()
-        core.step(
-            "c", VoteReply(term=3, granted=True, pre=pre, candidate=storage_of("b"))
-        )  # for the old disk
+        # for the old disk
+        core.step("c", VoteReply(term=3, granted=True, pre=pre, candidate=storage_of("b")))
         assert core.role == before
         core.step("c", VoteReply(term=3, granted=True, pre=pre, candidate=NEW_DISK))
         make_durable(core, take_ready(core))

@@ -47,7 +47,7 @@ class SecuredNode(NamedTuple):
         return client_context(f"{self.files}/ca.pem", *certificate_and_key)
 
 
-def run(*words: str) -> str:
+def run_admin_in_process(*words: str) -> str:
     """Run a neumann-admin command in this process, assert that it succeeds, and return its output."""
     result = CliRunner().invoke(commands.group, words, catch_exceptions=False)
     assert result.exit_code == 0, result.output
@@ -59,10 +59,14 @@ def make_credentials(files: Path) -> dict[str, str]:
 
     The certificates are for n1, n2 and "stranger", which is not a node. A token is named "a-ROLE".
     """
-    run("cert-create", "--dir", str(files), "n1=127.0.0.1", "n2=127.0.0.1", "stranger=127.0.0.1")
+    run_admin_in_process(
+        "cert-create", "--dir", str(files), "n1=127.0.0.1", "n2=127.0.0.1", "stranger=127.0.0.1"
+    )
     tokens = {}
     for role in ROLES:
-        output = run("token-create", f"a-{role}", role, "--tokens-file", str(files / "tokens"))
+        output = run_admin_in_process(
+            "token-create", f"a-{role}", role, "--tokens-file", str(files / "tokens")
+        )
         tokens[role] = output.split()[1]
     return tokens
 

@@ -110,9 +110,8 @@ def test_the_page_opens_on_the_writers_and_undoes_one(browser, store, tmp_path):
     # The revert then appears as a writer of its own.
     db.wait_protected()
     browser.click("#all-writers")
-    assert re.search(
-        r"revert( \(run |, \d+ runs)", wait_for_text(browser, "writers")
-    )  # Other tests revert too.
+    # Other tests revert too.
+    assert re.search(r"revert( \(run |, \d+ runs)", wait_for_text(browser, "writers"))
     assert_fits_a_phone(browser)
 
 

@@ -114,7 +114,7 @@ async def restore_apart(world: World, random: Random) -> None:
     await asyncio.sleep(random.uniform(0.0, WATCHED_S))
 
     for cut in cuts:
-        world.network.mend(*cut)
+        world.network.restore_link(*cut)
     await world.until(lambda: is_fenced(isolated), 2 * STARTED_LIMIT_S, "the restored timeline ends")
     isolated.is_apart = False
     world.note("restored apart", isolated.name)

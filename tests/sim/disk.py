@@ -12,7 +12,7 @@ After a crash the disk is dead: every call raises SimCrash. Continue with the di
 A test can inject these faults:
     `fail_sync`: The written pages are lost and then count as clean, as in Linux. If the sync of a directory
         fails, the file system is read-only until a reboot, as in ext4 when its journal fails.
-    `capacity_bytes` and `has_no_room`: ENOSPC, by size or for chosen changes.
+    `capacity_bytes` and `fails_with_enospc`: ENOSPC, by size or for chosen changes.
     `crash_at`: The n-th change raises SimCrash and does not happen.
     `flip`: One bit is corrupted.
 """
@@ -130,7 +130,7 @@ class SimDisk:
             sectors.
         is_dead: Whether its machine or process has crashed.
         record: If this is a list, every change is appended to it (record.py).
-        has_no_room: Selects the changes that fail with `no_space_errno`.
+        fails_with_enospc: Selects the changes that fail with `no_space_errno`.
     """
 
     def __init__(
@@ -151,7 +151,7 @@ class SimDisk:
         self._locked: set[int] = set()  # The inode numbers of locked directories.
         self.is_dead = False
         self.record: list[Change] | None = None
-        self.has_no_room: Callable[[Change], bool] | None = None
+        self.fails_with_enospc: Callable[[Change], bool] | None = None
         self.no_space_errno = errno.ENOSPC
         self.unmovable: set[str] = set()
         """Directories that cannot be renamed, as in the layer of a container image."""
@@ -189,7 +189,7 @@ class SimDisk:
         successor._pending = self._pending
         successor.is_read_only = self.is_read_only
         successor.record = self.record
-        successor.has_no_room = self.has_no_room
+        successor.fails_with_enospc = self.fails_with_enospc
         successor.no_space_errno = self.no_space_errno
         return successor
 
@@ -245,7 +245,7 @@ class SimDisk:
             self.is_dead = True
             raise SimCrash(f"{what} {path}")
         change = Change(what, path, does)
-        if self.has_no_room is not None and self.has_no_room(change):
+        if self.fails_with_enospc is not None and self.fails_with_enospc(change):
             raise _error(self.no_space_errno, path)
 
         self.operations += 1

@@ -112,7 +112,7 @@ async def _cut_repeatedly(
 
         await world.rest(random.uniform(0.1, 2.5))
         for way in cuts:
-            world.network.mend(*way)
+            world.network.restore_link(*way)
         world.note("mended", kind)
 
 
@@ -216,7 +216,7 @@ async def stall(world: World, random: Random) -> None:
 
         await world.rest(random.uniform(0.0, 0.5))
         for way in ways:
-            world.network.mend(*way)
+            world.network.restore_link(*way)
 
 
 async def failed_sync(world: World, random: Random) -> None:

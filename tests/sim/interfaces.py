@@ -57,7 +57,7 @@ class Pace:
     has_fast_disk: bool = False
     sync_s: float = 0.0
 
-    def lane_s(self, random: Random) -> float:
+    def io_duration_s(self, random: Random) -> float:
         """Draw the duration of one piece of work on an I/O thread."""
         return self.slowness * random.uniform(0.000_1, 0.002)
 
@@ -192,7 +192,9 @@ class SimIoThread:
             self._finish()
 
     def _begin(self) -> None:
-        self._loop.call_later(self._pace.lane_s(self._random), self._end, context=self._process.context())
+        self._loop.call_later(
+            self._pace.io_duration_s(self._random), self._end, context=self._process.context()
+        )
 
     def _end(self) -> None:
         """Finish the current work after its delay, and begin the next."""

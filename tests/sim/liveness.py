@@ -162,7 +162,7 @@ def _connect(world: World, quorum: list[Machine], random: Random) -> float:
         network.local_weather[way] = weather
         network.firewalls.discard(way)
         while network.is_cut(*way):
-            network.mend(*way)
+            network.restore_link(*way)
     return sync_s + round_trip_s
 
 

@@ -143,7 +143,7 @@ class Machine:
         """Whether a bit rotted on its disk and may not be repaired yet."""
         return bool(self.rotten)
 
-    def rots(self, path: str, kind: str, offset: int, bit: int) -> None:
+    def flip_bit(self, path: str, kind: str, offset: int, bit: int) -> None:
         """Flip a bit of the file, and remember it in `rotten`."""
         self.rotten[path] = Rotten(kind, self.disk.stat(path).inode)
         self.disk.flip(path, offset, bit)
@@ -180,7 +180,7 @@ class Machine:
         """Return whether its process has asked another machine for a file with that name."""
         return self._net is not None and name in self._net.asked_for
 
-    def made_whole(self) -> None:
+    def mark_intact(self) -> None:
         """Record that the disk has no corruption any more."""
         self.rotten.clear()
         self.was_refused = False
@@ -228,7 +228,7 @@ class Machine:
             self.address,
             process,
             self._serve,
-            door=self._net,
+            endpoint=self._net,
             closed=node.connection_closed,
             is_member=node.is_member,
             received=self._received,
@@ -296,7 +296,7 @@ class Machine:
         def new_random() -> Random:
             return Random(self._random.getrandbits(64))
 
-        self._net = self._network.door(process, self.name)
+        self._net = self._network.endpoint(process, self.name)
         return Env(
             clock=self.clock,
             entropy=SimEntropy(new_random()),

@@ -137,14 +137,14 @@ async def _restore_beside_inactive(
 async def _restore_beside_active(
     world: World, random: Random, situation: Situation, restored: Machine, old: list[Machine]
 ) -> None:
-    """Restore a node behind a partition, while the others commit before and after that. Then mend it."""
+    """Restore a node behind a partition, while the others commit before and after. Then reconnect it."""
     cuts = await disaster.restore_in_isolation(world, random, restored)
     await asyncio.sleep(_CLEARLY_LATER_S)
     await _require_write(world, random)
     if situation.has_lagging_voter:
         await _make_follower_lag(world, random, old)
     for cut in cuts:
-        world.network.mend(*cut)
+        world.network.restore_link(*cut)
 
 
 async def _make_follower_lag(world: World, random: Random, old: list[Machine]) -> None:

@@ -1,6 +1,6 @@
 """The simulated network: the second implementation of env.interfaces.Net.
 
-One `Network` joins all hosts of a world. Each process uses it through a `SimNet`, its "door". A message may
+One `Network` joins all hosts of a world. Each process uses it through a `SimNet`, its endpoint. A message may
 be late, lost, duplicated or reordered (`Weather`), and each direction between two hosts can be cut alone. A
 message that meets a cut is lost, or waits in the connection's buffers and arrives when the network heals,
 because late requests happen as well as lost ones.
@@ -79,7 +79,7 @@ class _Listener:
     address: str
     process: Process
     serve: Serve
-    door: SimNet
+    endpoint: SimNet
     closed: Callable[[Callable[[bytes], None]], None] | None
     is_member: Callable[[str], bool] | None
     received: Received | None
@@ -97,7 +97,7 @@ class _Connection:
     """
 
     network: Network
-    door: SimNet
+    endpoint: SimNet
     address: str
     target: str
     listener: _Listener | None = None
@@ -143,7 +143,7 @@ class Network:
         self._stalled: list[tuple[str, str, Callable[[], None], bool]] = []
         self._call_count = 0
 
-    def door(self, process: Process | None, host: str) -> SimNet:
+    def endpoint(self, process: Process | None, host: str) -> SimNet:
         """Create the endpoint of a process on `host`. None stands for the world itself, with its clients."""
         return SimNet(self, process, host)
 
@@ -152,17 +152,17 @@ class Network:
         address: str,
         process: Process,
         serve: Serve,
-        door: SimNet,
+        endpoint: SimNet,
         closed: Callable[[Callable[[bytes], None]], None] | None = None,
         is_member: Callable[[str], bool] | None = None,
         received: Received | None = None,
     ) -> None:
         """Answer calls at `address` with `serve`, until the process dies.
 
-        Peer messages go to the handler of `door`. `closed` gets the `reply` of a connection that was closed,
-        and `is_member` decides which of the `certified` hosts are admitted.
+        Peer messages go to the handler of `endpoint`. `closed` gets the `reply` of a connection that was
+        closed, and `is_member` decides which of the `certified` hosts are admitted.
         """
-        listener = _Listener(address, process, serve, door, closed, is_member, received)
+        listener = _Listener(address, process, serve, endpoint, closed, is_member, received)
         self._listeners[address] = listener
         process.at_death(lambda: self._hang_up(listener))
 
@@ -170,23 +170,23 @@ class Network:
         """Stop listening there, as an orderly stop does. Connections break."""
         self._hang_up(self._listeners[address])
 
-    def close_connections(self, door: SimNet) -> None:
+    def close_connections(self, endpoint: SimNet) -> None:
         """Close the connections of this process's peer messages, after what is in flight on them."""
-        door.resolved.clear()
-        for address in list(door.connections):
-            self.close_connection(door, address)
+        endpoint.resolved.clear()
+        for address in list(endpoint.connections):
+            self.close_connection(endpoint, address)
 
-    def close_connection(self, door: SimNet, address: str) -> None:
+    def close_connection(self, endpoint: SimNet, address: str) -> None:
         """Close the connection for peer messages to one address, after what is in flight on it."""
-        if (connection := door.connections.pop(address, None)) is not None:
+        if (connection := endpoint.connections.pop(address, None)) is not None:
             self.carry(
-                door.host, host_of(connection.target), partial(self._notify_closed, connection), once=True
+                endpoint.host, host_of(connection.target), partial(self._notify_closed, connection), once=True
             )
 
     def reset(self, address: str) -> None:
         """Break the connections of the live process there, as a proxy or a firewall may."""
         if (listener := self.listener(address)) is not None:
-            self.close_connections(listener.door)
+            self.close_connections(listener.endpoint)
             self._break_calls(listener)
 
     def _notify_closed(self, connection: _Connection) -> None:
@@ -194,7 +194,7 @@ class Network:
         connection.is_closed = True
         listener = connection.listener
         if listener is not None and listener is self.listener(connection.target) and listener.closed:
-            self._note("closed", connection.door.host, connection.address, b"")
+            self._note("closed", connection.endpoint.host, connection.address, b"")
             self.loop.call_soon(listener.closed, connection.reply, context=listener.process.context())
 
     def cut(self, source: str, target: str) -> None:
@@ -202,7 +202,7 @@ class Network:
         self._cuts[source, target] += 1
 
     def isolate(self, host: str, others: Iterable[str]) -> list[tuple[str, str]]:
-        """Cut both directions between one host and each of the others. Returns the cuts, for `mend`."""
+        """Cut both directions between `host` and each of `others`. Returns the cuts, for `restore_link`."""
         cuts = []
         for other in others:
             if other != host:
@@ -211,7 +211,7 @@ class Network:
             self.cut(source, target)
         return cuts
 
-    def mend(self, source: str, target: str) -> None:
+    def restore_link(self, source: str, target: str) -> None:
         """Take back one cut of that direction. With the last one, delayed messages arrive."""
         self._cuts[source, target] -= 1
         if self._cuts[source, target] <= 0:
@@ -303,14 +303,14 @@ class Network:
 
     # --- peer messages ---------------------------------------------------------------------------
 
-    def send(self, door: SimNet, address: str, payload: bytes) -> None:
+    def send(self, endpoint: SimNet, address: str, payload: bytes) -> None:
         """Send a peer message, with a way back for the answer."""
-        target = door.resolve(address)
-        connection = door.connections.get(address)
+        target = endpoint.resolve(address)
+        connection = endpoint.connections.get(address)
         if connection is None or connection.target != target:
-            connection = door.connections[address] = _Connection(self, door, address, target)
+            connection = endpoint.connections[address] = _Connection(self, endpoint, address, target)
 
-        direction = door.host, host_of(target)
+        direction = endpoint.host, host_of(target)
         if direction in self.firewalls:
             return
         bytes_per_s = self.weather_between(*direction).bytes_per_s
@@ -329,50 +329,52 @@ class Network:
 
     def reply(self, connection: _Connection, answer: bytes) -> None:
         """Send the answer to a peer message."""
-        door = connection.door
+        endpoint = connection.endpoint
         replying_host = host_of(connection.target)
         for sniffer in self.sniffers:
-            sniffer(replying_host, door.host, answer)
+            sniffer(replying_host, endpoint.host, answer)
         if not connection.is_closed:
             self.carry(
-                replying_host, door.host, partial(self._deliver_reply, door, connection.address, answer)
+                replying_host,
+                endpoint.host,
+                partial(self._deliver_reply, endpoint, connection.address, answer),
             )
 
     def _deliver(self, connection: _Connection, size: int, payload: bytes | None) -> None:
         """Hand a piece of a peer message to the listener. Only the last piece has the `payload`."""
         listener = self.listener(connection.target)
-        if listener is None or listener.door.handler is None or connection.is_closed:
+        if listener is None or listener.endpoint.handler is None or connection.is_closed:
             return
         if listener.received is not None:
             self.loop.call_soon(listener.received, size, connection.reply, context=listener.process.context())
         if payload is None:
             return
 
-        if self._rejects_host(listener, connection.door.host):
-            self._note("refused", connection.door.host, connection.address, payload)
+        if self._rejects_host(listener, connection.endpoint.host):
+            self._note("refused", connection.endpoint.host, connection.address, payload)
             return
         connection.listener = listener
-        self._note("message", connection.door.host, connection.address, payload)
+        self._note("message", connection.endpoint.host, connection.address, payload)
         context = listener.process.context()
-        self.loop.call_soon(listener.door.handler.on_message, payload, connection.reply, context=context)
+        self.loop.call_soon(listener.endpoint.handler.on_message, payload, connection.reply, context=context)
 
-    def _deliver_reply(self, door: SimNet, address: str, payload: bytes) -> None:
-        if door.handler is None or door.process is None or not door.process.is_alive:
+    def _deliver_reply(self, endpoint: SimNet, address: str, payload: bytes) -> None:
+        if endpoint.handler is None or endpoint.process is None or not endpoint.process.is_alive:
             return
-        door.mute_since_s.pop(address, None)
-        self._note("reply", address, door.host, payload)
-        context = door.process.context()
-        self.loop.call_soon(door.handler.on_reply, address, payload, context=context)
+        endpoint.mute_since_s.pop(address, None)
+        self._note("reply", address, endpoint.host, payload)
+        context = endpoint.process.context()
+        self.loop.call_soon(endpoint.handler.on_reply, address, payload, context=context)
 
     def _note(self, kind: str, source: str, target: str, payload: bytes) -> None:
         self._trace.note(self.loop.time(), kind, source, target, len(payload), zlib.crc32(payload))
 
     # --- calls -----------------------------------------------------------------------------------
 
-    def begin_call(self, door: SimNet, address: str, request: bytes, answer: asyncio.Future[Any]) -> None:
+    def begin_call(self, endpoint: SimNet, address: str, request: bytes, answer: asyncio.Future[Any]) -> None:
         """Send a request on an open connection; `answer` gets the result."""
         listener = self.listener(address)
-        source, target = door.host, host_of(address)
+        source, target = endpoint.host, host_of(address)
         if (source, target) in self.firewalls:
             return
 

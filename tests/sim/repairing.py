@@ -47,7 +47,7 @@ async def repair_file(world: World) -> None:
                 await rejoin(world, machine)
                 await world.until(world.is_formed, LIMIT_S, "three voters and a leader")
                 deadline_s = world.loop.time() + LIMIT_S
-        machine.made_whole()
+        machine.mark_intact()
 
 
 def move_corrupt_away(world: World, message: str) -> bool:

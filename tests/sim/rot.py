@@ -46,7 +46,7 @@ def rot(machine: Machine, random: Random, *, leads: bool = True) -> str:
 
     path, first, end = random.choice(spots)
     known_as = "table" if kind == "snapshot" and _is_linked_to_store(machine, path) else kind
-    machine.rots(path, known_as, random.randrange(first, end), random.randrange(8))
+    machine.flip_bit(path, known_as, random.randrange(first, end), random.randrange(8))
     return path
 
 

@@ -51,7 +51,7 @@ def simulated(script: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     return test
 
 
-async def ask(world: World, call: Callable[[Node], Coroutine[Any, Any, Any]]) -> Any:
+async def call_leader(world: World, call: Callable[[Node], Coroutine[Any, Any, Any]]) -> Any:
     """Run `call` on the leader's node, and return its result."""
     process, node = world.leading().running
     return await process.call(call(node))
@@ -63,18 +63,18 @@ async def write(world: World, tables: str = "ttt") -> None:
     for table in tables:
         for key in range(ROWS):
             command = encode_put(table, str(key), pack_value(random.randbytes(VALUE_BYTES)))
-            await ask(world, methodcaller("write", command))
+            await call_leader(world, methodcaller("write", command))
 
 
 async def status(world: World) -> Status:
-    return Status(await ask(world, lambda node: node.status()))
+    return Status(await call_leader(world, lambda node: node.status()))
 
 
 def follower(world: World) -> Machine:
     return next(machine for machine in world.machines if machine is not world.leading())
 
 
-def copies(world: World) -> set[int]:
+def stored_size_ratios(world: World) -> set[int]:
     """Return how many times the live rows fit into the table files in store/, for each running machine."""
     counts = set()
     for machine in filter(lambda machine: machine.is_up, world.machines):

@@ -56,7 +56,7 @@ async def _fail_node(world: World, machine: Machine, path: str | None, *, asks_p
         cuts = world.network.isolate(machine.name, [other.name for other in world.machines])
         assert not await process.call(member.repair.repair_file(corruption))
         for cut in cuts:
-            world.network.mend(*cut)
+            world.network.restore_link(*cut)
 
     process.run(node.host.fail, corruption)
     await asyncio.sleep(0.1)
@@ -82,7 +82,7 @@ def _follower(world: World, leader: Machine) -> Machine:
 
 
 def _corrupt_last_byte(machine: Machine, segment_path: str) -> None:
-    machine.rots(segment_path, "segment", machine.disk.stat(segment_path).size_bytes - 1, BIT)
+    machine.flip_bit(segment_path, "segment", machine.disk.stat(segment_path).size_bytes - 1, BIT)
 
 
 def _restrict_rot(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
@@ -102,7 +102,7 @@ def test_a_refusal_to_start_is_excused_only_by_corruption_that_may_be_the_reason
         world.crash(victim)
 
         # The corrupt identity file causes the refusal, but the world records it as a file of `kind`.
-        victim.rots(victim.paths.identity, kind, OFFSET, BIT)
+        victim.flip_bit(victim.paths.identity, kind, OFFSET, BIT)
         assert not await world.start(victim)
 
     with world:
@@ -210,7 +210,7 @@ def test_a_node_may_end_only_for_the_file_that_rotted_and_that_it_requested(
 
         corrupt_table, intact_table = _tables(victim)[:2]
         segment = _segments(victim)[0]
-        victim.rots(corrupt_table, "table", OFFSET, BIT)
+        victim.flip_bit(corrupt_table, "table", OFFSET, BIT)
         if has_corrupt_segment:
             _corrupt_last_byte(victim, segment)
 
@@ -275,7 +275,7 @@ def test_corruption_in_the_open_segment_is_found_too() -> None:
 
         # Corrupt the last synced byte of the segment that is open on both nodes.
         path, _, end = log_spots(victim)[-1]
-        victim.rots(path, "segment", end - 1, BIT)
+        victim.flip_bit(path, "segment", end - 1, BIT)
         assert path == _segments(victim)[-1]
         assert path == _segments(leader)[-1]
 
@@ -393,7 +393,7 @@ class _SteadyPace(Pace):
     def job_s(self, random: Random) -> float:
         return self.slowness * 0.05
 
-    def lane_s(self, random: Random) -> float:
+    def io_duration_s(self, random: Random) -> float:
         return self.slowness * 0.0025
 
 

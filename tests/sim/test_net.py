@@ -3,7 +3,7 @@
 Two toy nodes, a and b, talk in virtual time. `send` transmits a peer message, which may be lost, duplicated
 or reordered if the network's `Weather` says so. `call` is a request with a response, and is never duplicated.
 It raises Unavailable if the request was surely not sent, and OutcomeUnknown if it may have arrived. `cut`
-blocks one direction between two hosts, until `mend` or `heal`.
+blocks one direction between two hosts, until `restore_link` or `heal`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Peer:
     def __init__(self, network: Network, name: str) -> None:
         self.process: Process = network.loop.process(name)
         self.address = f"{name}:7878"
-        self.net: SimNet = network.door(self.process, name)
+        self.net: SimNet = network.endpoint(self.process, name)
         self.messages: list[bytes] = []
         self.replies: list[tuple[str, bytes]] = []
         self.served = 0
@@ -239,7 +239,7 @@ def test_a_call_that_a_cut_held_up_is_not_doubled_either(pair: Pair) -> None:
             pair.network.cut("a", "b")
             call = asyncio.ensure_future(pair.echo())
             await asyncio.sleep(0.1)
-            pair.network.mend("a", "b")
+            pair.network.restore_link("a", "b")
             (result,) = await asyncio.gather(call, return_exceptions=True)
             if not isinstance(result, OutcomeUnknown):
                 answered += 1

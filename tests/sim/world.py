@@ -316,7 +316,7 @@ class World:
         self.note("rejoined", machine.name)
         self._storage_ids.pop(machine.name, None)
         machine.is_stale = False
-        machine.made_whole()
+        machine.mark_intact()
         return True
 
     def has_spare(self) -> bool:
@@ -585,7 +585,7 @@ class World:
         self._client_count += 1
         name = f"c{self._client_count}"
         addresses = [machine.address for machine in self.machines]
-        net = self.network.door(None, name)
+        net = self.network.endpoint(None, name)
         return Setting(
             self.loop, name, net, addresses, self.random(name), self.clients, self.trace, is_reader
         )

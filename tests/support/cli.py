@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from neumann.cli import admin as admin_program
-from tests.support.cluster import BIN, Command, Ended, Member
+from tests.support.cluster import BIN, Command, CommandResult, Member
 
 NEUMANN = BIN / "neumann"
 START_TIMEOUT_S = 20.0
@@ -74,12 +74,12 @@ class Server(Member):
         assert code == 0, self.log.read_text()
 
 
-Admin = Callable[..., Ended]
+Admin = Callable[..., CommandResult]
 
 
 def run_admin(
     words: tuple[object, ...], environ: dict[str, str], monkeypatch: pytest.MonkeyPatch, stdin: bytes = b""
-) -> Ended:
+) -> CommandResult:
     """Run `neumann-admin` with these words in this process, as on a machine without a configuration."""
     out, err = io.StringIO(), io.StringIO()
     with monkeypatch.context() as patch, contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
@@ -97,7 +97,7 @@ def run_admin(
     code = ended.value.code
     assert isinstance(code, int)
     assert 0 <= code <= 125  # A shell gives higher codes its own meanings.
-    return Ended(code, out.getvalue(), err.getvalue())
+    return CommandResult(code, out.getvalue(), err.getvalue())
 
 
 @pytest.fixture
@@ -150,7 +150,7 @@ def archive(stopped: Server, tmp_path: Path) -> Path:
     return Path(shutil.copytree(stopped.archive, tmp_path / "archive"))
 
 
-def files(directory: Path) -> dict[str, bytes]:
+def contents_of(directory: Path) -> dict[str, bytes]:
     """Return the content of every file below a directory, by relative path."""
     paths = (path for path in directory.rglob("*") if path.is_file())
     return {str(path.relative_to(directory)): path.read_bytes() for path in paths}

@@ -33,14 +33,14 @@ BIN = Path(sys.executable).parent
 
 Command = Sequence[str | Path]
 Environ = Mapping[str, str]
-Holds = Callable[[dict[str, Any]], bool]
+StatusCondition = Callable[[dict[str, Any]], bool]
 """A condition on the response to GET /admin/status."""
 
 Sections = Mapping[str, Mapping[str, object]]
 """Config sections -> keys -> values, as in the config file."""
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """A node's HTTP response. `body` is decoded if it is JSON, and is text otherwise."""
 
     status: int
@@ -48,7 +48,7 @@ class Answer(NamedTuple):
     headers: Mapping[str, str]
 
 
-class Ended(NamedTuple):
+class CommandResult(NamedTuple):
     """The exit code, stdout and stderr of a finished command."""
 
     code: int
@@ -75,7 +75,7 @@ class CommandFailed(Exception):
     """A command exited with a code other than 0, or a request failed. The message has the output."""
 
 
-def run(command: Command, environ: Environ | None = None, timeout_s: float = 120) -> Ended:
+def run(command: Command, environ: Environ | None = None, timeout_s: float = 120) -> CommandResult:
     """Run a command to its end, and capture its output."""
     completed = subprocess.run(
         [str(word) for word in command],
@@ -85,7 +85,7 @@ def run(command: Command, environ: Environ | None = None, timeout_s: float = 120
         text=True,
         timeout=timeout_s,
     )
-    return Ended(completed.returncode, completed.stdout, completed.stderr)
+    return CommandResult(completed.returncode, completed.stdout, completed.stderr)
 
 
 def must(command: Command, environ: Environ | None = None, timeout_s: float = 120) -> str:
@@ -194,7 +194,7 @@ class Member:
         process, self.process = self.process, None
         process.kill()
 
-    def request(self, method: str, path: str, body: object = None, timeout_s: float = 70.0) -> Answer:
+    def request(self, method: str, path: str, body: object = None, timeout_s: float = 70.0) -> Response:
         """Send one HTTP request, with `body` as JSON. Raises OSError if there is no response."""
         headers = {}
         connection: http.client.HTTPConnection
@@ -222,7 +222,7 @@ class Member:
 
         is_json = response.headers.get_content_type() == "application/json"
         content = json.loads(raw) if is_json else raw.decode(errors="replace")
-        return Answer(response.status, content, dict(response.headers))
+        return Response(response.status, content, dict(response.headers))
 
     def must_request(self, method: str, path: str, body: object = None) -> Any:
         """Send a request, and return the response's body. Raises CommandFailed unless its status is 200."""
@@ -237,7 +237,7 @@ class Member:
         for_curl = {"CURL_HOME": str(self.credentials.directory)} if self.credentials else {}
         return {"NEUMANN_ADMIN": self.admin_url, "NEUMANN_CONFIG": str(self.config), **for_curl}
 
-    def admin(self, *words: str | Path, timeout_s: float = 120) -> Ended:
+    def admin(self, *words: str | Path, timeout_s: float = 120) -> CommandResult:
         """Run a `neumann-admin` command on this member."""
         return run([BIN / "neumann-admin", *words], self.environ, timeout_s)
 
@@ -329,7 +329,7 @@ class Cluster:
                 raise StartFailed("\n".join([problem, *logs]))
             time.sleep(_POLL_S)
 
-    def wait_for(self, holds: Holds, what: str, timeout_s: float = READY_TIMEOUT_S) -> None:
+    def wait_for(self, holds: StatusCondition, what: str, timeout_s: float = READY_TIMEOUT_S) -> None:
         """Wait until `holds` is true of any running member's status, or raise StartFailed with `what`."""
         deadline = time.monotonic() + timeout_s
         status: dict[str, Any] = {}

@@ -133,7 +133,7 @@ def is_formed(running: list[Running]) -> bool:
     )
 
 
-async def rounds(replica: Replica, count: int = 3) -> None:
+async def wait_for_duty_rounds(replica: Replica, count: int = 3) -> None:
     """Wait until this leader has checked for due duties, and done them, on `count` more ticks."""
     real_check = replica.duties.check
     ticks = 0

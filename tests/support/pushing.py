@@ -67,6 +67,6 @@ def contents(disk: Disk, directory: str = ARCHIVE) -> dict[str, bytes]:
     return {name: read_file(disk, f"{directory}/{name}") for name in disk.list(directory)}
 
 
-def expected(node: Node[D], count: int | None = None) -> dict[str, bytes]:
+def complete_archive(node: Node[D], count: int | None = None) -> dict[str, bytes]:
     """Return the `contents` of an archive that has the node's first `count` files, or all by default."""
     return {path.rpartition("/")[2]: read_file(node.disk, path) for path in node.files[:count]}

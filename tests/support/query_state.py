@@ -74,13 +74,13 @@ class State:
         return store.view()
 
 
-def nothing() -> None:
+def never_cancel() -> None:
     """Do nothing, as a `check` that never cancels a query."""
 
 
 def run_query(view: View, sql: str, params: Params = (), rows_max: int = 10_000) -> QueryResult:
     """Run one statement without a time limit."""
-    return run(view, INDEX, sql, params, rows_max=rows_max, check=nothing)
+    return run(view, INDEX, sql, params, rows_max=rows_max, check=never_cancel)
 
 
 def index_of(view: View, table: str, *fields: Field | str) -> FieldIndex:
@@ -95,7 +95,7 @@ def index_of(view: View, table: str, *fields: Field | str) -> FieldIndex:
 
 def run_with(view: View, sql: str, params: Params = (), **options: Any) -> QueryResult:
     """Run one statement with indexes, models or defaults."""
-    return run(view, INDEX, sql, params, rows_max=100_000, check=nothing, **options)
+    return run(view, INDEX, sql, params, rows_max=100_000, check=never_cancel, **options)
 
 
 def rows_of(view: View, sql: str, params: Params = ()) -> list[Any]:

@@ -40,7 +40,7 @@ _FAILURE_LINE = re.compile(r"DOWN |PROBLEM |(?!cluster:|protection:|backups:)[\w
 _UNITS = {"B", "KB", "MB", "GB", "s"}
 
 
-class Typed(NamedTuple):
+class PageCommand(NamedTuple):
     """A command of a page, the machines that run it, and the output that the page shows for it."""
 
     machines: tuple[str, ...]
@@ -48,7 +48,7 @@ class Typed(NamedTuple):
     printed: str
 
 
-def dialogue(block: Block) -> list[Typed]:
+def dialogue(block: Block) -> list[PageCommand]:
     """Return the commands of a console block, in order."""
     before, *parts = _PROMPT.split(block.text)
     assert not before, f"line {block.line}: a console block begins with a command"
@@ -58,7 +58,7 @@ def dialogue(block: Block) -> list[Typed]:
         # A trailing backslash continues the command. The remaining lines are its output.
         command = re.match(r"(?:.*\\\n)*.*\n", text)
         assert command is not None
-        commands.append(Typed(tuple(machines.split()), command[0], text[command.end() :]))
+        commands.append(PageCommand(tuple(machines.split()), command[0], text[command.end() :]))
     return commands
 
 
@@ -168,7 +168,7 @@ class Site:
         assert consoles, f"{page.name} has no commands in {name!r}"
         return "".join(self.type(typed, block.line) for block in consoles for typed in dialogue(block))
 
-    def type(self, typed: Typed, line: int) -> str:
+    def type(self, typed: PageCommand, line: int) -> str:
         """Run a command on each of its machines, compare the result with the page, and return the output.
 
         `line` is the position of the command's block in the page, for messages.
@@ -181,7 +181,7 @@ class Site:
                 outputs.append(self._run_and_compare(typed, machine, line))
         return "".join(outputs)
 
-    def _run_and_compare(self, typed: Typed, machine: str, line: int) -> str:
+    def _run_and_compare(self, typed: PageCommand, machine: str, line: int) -> str:
         """Run a command in bash on one machine, check its exit code and output, and return the output."""
         must_fail = any(_FAILURE_LINE.match(printed) for printed in typed.printed.splitlines())
         command = f"cd {self.root / machine / 'tmp'}\n{self.adapted(typed.command, machine)}"

@@ -9,20 +9,20 @@ import re
 import shutil
 from pathlib import Path
 
-from tests.support.cluster import Command, Ended, run
+from tests.support.cluster import Command, CommandResult, run
 from tests.support.pages import DOCS, Block, blocks
 from tests.support.remotes import SshHost
-from tests.support.site import NODES, Site, Typed, dialogue
+from tests.support.site import NODES, PageCommand, Site, dialogue
 
 PAGE = DOCS / "guides/standard-tools.md"
 _ANSIBLE = re.compile(r'ansible "?([\w,]+)"? -m (systemd|shell) -a "(.*)"')
 _SYSTEMD_ACTIONS = {"name=neumann state=stopped": "stop", "name=neumann state=started": "start"}
 
 
-class ByHand(Site):
+class StandardToolsSite(Site):
     """A site that also emulates ansible and `ssh node1 systemctl`, which a test cannot run as they are."""
 
-    def type(self, typed: Typed, line: int) -> str:
+    def type(self, typed: PageCommand, line: int) -> str:
         """Run a command like `Site.type`, but run an emulated remote command directly on its targets."""
         if match := _ANSIBLE.fullmatch(typed.command.strip()):
             hosts, module, arguments = match.groups()
@@ -31,11 +31,11 @@ class ByHand(Site):
                 command = f"systemctl {_SYSTEMD_ACTIONS.get(arguments)} neumann"
             else:
                 command = arguments
-            return super().type(Typed(tuple(machines), f"{command}\n", typed.printed), line)
+            return super().type(PageCommand(tuple(machines), f"{command}\n", typed.printed), line)
 
         if match := re.fullmatch(r"ssh n(?:ode)?(\d) (systemctl .*)\n", typed.command):
             number, command = match.groups()
-            return super().type(Typed((f"n{number}",), command, printed=""), line)
+            return super().type(PageCommand((f"n{number}",), command, printed=""), line)
 
         return super().type(typed, line)
 
@@ -44,13 +44,13 @@ class ByHand(Site):
         for typed in dialogue(Block("", "console", text, 0)):
             self.type(typed, 0)
 
-    def run_script(self, text: str, machine: str) -> Ended:
+    def run_script(self, text: str, machine: str) -> CommandResult:
         """Run a script as cron does: in one shell, with only the options that it sets itself."""
         directory = self.root / machine / "tmp"
         command: Command = ["env", "-C", directory, "bash", "-c", self.adapted(text, machine)]
         return run(command, self._environ_of(machine))
 
-    def run_recipe(self, section: str, machine: str) -> Ended:
+    def run_recipe(self, section: str, machine: str) -> CommandResult:
         """Run the script in a section of the page."""
         [script] = [
             block for block in blocks(self.page) if (block.section, block.language) == (section, "bash")

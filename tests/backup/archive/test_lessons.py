@@ -3,8 +3,9 @@
 A test's name gives the project and its issue numbers, and its docstring says what happened there.
 
 `push_to` does what `wal-push` does, on a simulated disk. Its result `did` is "copied", or "there" if the
-archive already had the file. `contents` returns the archive's files, and `expected` those of a complete
-archive. The fixture `world` (see archiving.py) runs an archiver over a fake log with ten entries a segment.
+archive already had the file. `contents` returns the archive's files, and `complete_archive` those of a
+complete archive. The fixture `world` (see archiving.py) runs an archiver over a fake log with ten entries a
+segment.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from tests.backup.archive.refusals import raises_with
 from tests.sim.disk import SimDisk, SimFile
 from tests.support.histories import SECOND, T0, Cluster
 from tests.support.polling import until
-from tests.support.pushing import ARCHIVE, Node, contents, expected, make_node, push_to, write_history
+from tests.support.pushing import ARCHIVE, Node, complete_archive, contents, make_node, push_to, write_history
 
 
 @pytest.fixture
@@ -114,7 +115,7 @@ def test_barman_897_duplicates_from_a_replicated_database(node: Node[SimDisk]) -
     assert [push_to(node.disk, path).did for path in node.segments] == ["copied", "copied"]
 
     assert [push_to(node.disk, path).did for path in replica.files] == ["there"] * 3
-    assert contents(node.disk) == expected(node)
+    assert contents(node.disk) == complete_archive(node)
 
 
 def test_cloudnative_pg_6470_a_restored_cluster_continues_in_the_same_location(node: Node[SimDisk]) -> None:
@@ -125,7 +126,7 @@ def test_cloudnative_pg_6470_a_restored_cluster_continues_in_the_same_location(n
     base = restored_manifest(node.cluster.manifest, 1)
     assert base.archiving == Archiving(True, base.point.index)
     assert push_to(node.disk, write_history(node.disk, "/node", base.history)).did == "copied"
-    assert set(expected(node)) < set(contents(node.disk))
+    assert set(complete_archive(node)) < set(contents(node.disk))
 
 
 @pytest.mark.parametrize("kept", [0, 100])
@@ -247,7 +248,7 @@ def test_tidb_58691_a_full_archive_resumes_when_there_is_space(node: Node[SimDis
     node.disk.capacity_bytes = capacity_bytes
     for path in node.segments:
         push_to(node.disk, path)
-    assert contents(node.disk) == expected(node)
+    assert contents(node.disk) == complete_archive(node)
 
 
 @pytest.mark.parametrize("archived", [0, 30, 70, 100])

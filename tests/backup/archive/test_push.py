@@ -1,9 +1,9 @@
 """wal-push into a directory: what it writes, what it refuses, and that killing it never does harm.
 
 `push_to` does what the command does, on a simulated disk. Its result `did` is "copied", "there" (the archive
-had the same bytes) or "replaced". `contents` returns the archive's files by name, and `expected` those of a
-complete archive. A node's history file, which names its cluster, must be pushed before its segments.
-`raises_with` is `pytest.raises` that also checks the error's `detail`.
+had the same bytes) or "replaced". `contents` returns the archive's files by name, and `complete_archive`
+those of a complete archive. A node's history file, which names its cluster, must be pushed before its
+segments. `raises_with` is `pytest.raises` that also checks the error's `detail`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from neumann.format import names
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from tests.backup.archive.refusals import raises_with
 from tests.sim.disk import SimCrash, SimDisk
-from tests.support.pushing import ARCHIVE, Node, contents, expected, make_node, push_to, write_history
+from tests.support.pushing import ARCHIVE, Node, complete_archive, contents, make_node, push_to, write_history
 
 ADMIN = Path(sys.executable).parent / "neumann-admin"
 
@@ -53,7 +53,7 @@ def plant_in_archive(node: Node[SimDisk], path: str, data: bytes) -> str:
 def test_history_and_segments_are_copied_and_the_same_again_is_success(node: Node[SimDisk]) -> None:
     assert [push_to(node.disk, path).did for path in node.files] == ["copied"] * 3
     assert [push_to(node.disk, path).did for path in node.files] == ["there"] * 3
-    assert contents(node.disk) == expected(node)
+    assert contents(node.disk) == complete_archive(node)
 
 
 @pytest.mark.parametrize("kept", [0, 1, SEGMENT_HEADER_BYTES - 1, SEGMENT_HEADER_BYTES, 100, -1])
@@ -64,7 +64,7 @@ def test_what_a_killed_cp_left_is_replaced(node: Node[SimDisk], kept: int) -> No
         plant_in_archive(node, path, read_file(node.disk, path)[:kept])
         assert push_to(node.disk, path).did == "replaced"
 
-    assert contents(node.disk) == expected(node)
+    assert contents(node.disk) == complete_archive(node)
 
 
 def test_a_killed_copy_of_the_history_is_replaced(node: Node[SimDisk]) -> None:
@@ -411,7 +411,7 @@ def test_a_push_whose_temporary_copy_was_taken_fails_cleanly() -> None:
     # This time the other push also archives the segment.
     disk.before_link = lambda: push_to(disk, path, token=b"overtakes")
     assert push_to(disk, path).did == "there", "the other push has done it"
-    assert contents(disk) == expected(node, count=2)
+    assert contents(disk) == complete_archive(node, count=2)
 
 
 # --- the real program ----------------------------------------------------------------------------

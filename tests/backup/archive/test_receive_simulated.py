@@ -29,7 +29,7 @@ class Scenario:
         self.first_leader = first_leader
         self.followers = [machine for machine in world.machines if machine is not first_leader]
         self.reports = []
-        self.net = world.network.door(None, "receiver")
+        self.net = world.network.endpoint(None, "receiver")
         self.disk = SimDisk()
         self.disk.make_dirs("/wal")
 

@@ -29,9 +29,9 @@ from neumann.format import history as history_format
 from neumann.format.history import History, HistoryRecord
 from neumann.format.ids import Timeline
 from neumann.format.special import Ended
-from tests.backup.archive.restored import number_of, restored
-from tests.backup.restore.restoring import by_time, recover, request, run_restore
-from tests.backup.restore.restoring import own as timeline_name
+from tests.backup.archive.restored import restored, timeline_number
+from tests.backup.restore.restoring import by_time, recover, restore_options, run_restore
+from tests.backup.restore.restoring import timeline_of as timeline_name
 from tests.support.histories import SECOND, T0, Cluster, Peers, make_env, segment_files
 from tests.support.restores import plan_restore
 
@@ -50,7 +50,9 @@ def production(tmp_path: Path) -> Cluster:
 
 
 def plan(cluster: Cluster, target: Target, timeline: str = "") -> RestorePlan:
-    return plan_restore(make_env(DISK), request(target, cluster, f"{cluster.archive}-to", timeline=timeline))
+    return plan_restore(
+        make_env(DISK), restore_options(target, cluster, f"{cluster.archive}-to", timeline=timeline)
+    )
 
 
 def planned_timeline(cluster: Cluster, target: Target, timeline: str = "") -> Timeline:
@@ -72,7 +74,7 @@ def test_latest_after_two_restores_is_the_cluster_that_runs(production: Cluster,
     """
     first = restored(production, 4)
     second = restored(replace(production, root=f"{tmp_path}/again"), 2)
-    assert [number_of(cluster) for cluster in (production, first, second)] == [1, 2, 3]
+    assert [timeline_number(cluster) for cluster in (production, first, second)] == [1, 2, 3]
 
     assert recover(LATEST, production, f"{tmp_path}/r") == second.rows
 
@@ -191,7 +193,9 @@ def test_a_running_cluster_always_means_its_own_timeline(production: Cluster, tm
     production.seal()
 
     for target in (LATEST, by_time(last.time_ns)):
-        wanted = request(target, production, f"{tmp_path}/r", running=Running(timeline_name(production)))
+        wanted = restore_options(
+            target, production, f"{tmp_path}/r", running=Running(timeline_name(production))
+        )
         planned = plan_restore(make_env(DISK), wanted)
         assert planned.path.cut.history == production.manifest.history
         assert planned.path.cut.index >= last.last
@@ -290,17 +294,17 @@ def test_a_restore_gives_its_timeline_a_number_above_all_that_it_can_see(
             "history": history_format.encode(peer),
         }
     peers = {"n2": "h2:7878", "n3": "h3:7878", "n4": "h4:7878"}
-    wanted = request(parse_target(until_index=4), production, peers=peers)
+    wanted = restore_options(parse_target(until_index=4), production, peers=peers)
     assert run_restore(wanted, Peers(replies)).restored.timeline.counter == 8  # type: ignore[arg-type]
 
     # A state that was set aside counts too.
     old_id = swap.set_aside(DISK, production.paths, "test", production.now_ns)
     assert old_id
-    again = run_restore(request(parse_target(until_index=2), production)).restored
+    again = run_restore(restore_options(parse_target(until_index=2), production)).restored
     assert again.timeline.counter == 9, "the one in aside/ was 8"
 
     # So does the data directory, when the restore goes to another one.
-    elsewhere = request(parse_target(until_index=2), production, f"{tmp_path}/r").replace(
+    elsewhere = restore_options(parse_target(until_index=2), production, f"{tmp_path}/r").replace(
         data_dir=production.root
     )
     third = run_restore(elsewhere).restored

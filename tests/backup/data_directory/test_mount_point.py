@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from neumann.backup.archive.targets import parse_target
-from tests.backup.restore.restoring import DISK, request, run_restore
+from tests.backup.restore.restoring import DISK, restore_options, run_restore
 from tests.support.histories import Cluster, copy_tree, rows_in
 
 pytestmark = pytest.mark.integration
@@ -43,11 +43,11 @@ def test_a_restore_into_a_mount_point(mounted: Path, tmp_path: Path) -> None:
     copy_tree(DISK, cluster.root, str(mounted))
     cluster.root = str(mounted)
 
-    report = run_restore(request(parse_target(until_index=kept.last), cluster))
+    report = run_restore(restore_options(parse_target(until_index=kept.last), cluster))
 
     assert rows_in(DISK, str(mounted)) == cluster.rows_at(kept.last)
     assert report.adopted is not None
     assert (mounted / "aside" / report.adopted.aside_id / "raft/vote").exists()
 
     # A repetition finds that the restore is already done.
-    assert run_restore(request(parse_target(until_index=kept.last), cluster)).already
+    assert run_restore(restore_options(parse_target(until_index=kept.last), cluster)).already

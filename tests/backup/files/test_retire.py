@@ -2,7 +2,7 @@
 
 Each restore starts a new timeline, which is a branch of the history. Two timelines conflict if one has writes
 that the newest lacks, and `latest` is then refused. An operator ends the conflict by retiring one side, which
-writes a `*.retired` marker. The refusal prints the commands for that, and `admin` runs them.
+writes a `*.retired` marker. The refusal prints the commands for that, and `run_admin_process` runs them.
 """
 
 import re
@@ -19,7 +19,7 @@ from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.env.disk import RealDisk
 from neumann.errors import BeyondArchive, RefusedByState, WrongHistory
 from neumann.format import claim
-from tests.embedded.driving import admin
+from tests.embedded.driving import run_admin_process
 from tests.support.histories import Cluster
 
 pytestmark = pytest.mark.integration
@@ -120,9 +120,9 @@ def test_the_second_of_two_printed_commands_is_refused(overlap, keeps_old, row):
     keep_old, keep_new = overlap.printed_commands()
     first, second = (keep_old, keep_new) if keeps_old else (keep_new, keep_old)
 
-    assert admin(*first).code == 0
-    assert admin(*second).code == RefusedByState.exit_code
-    assert admin(*first).code == 0
+    assert run_admin_process(*first).code == 0
+    assert run_admin_process(*second).code == RefusedByState.exit_code
+    assert run_admin_process(*first).code == 0
     assert overlap.latest_keys() == {"first", "old", row}
 
 
@@ -133,11 +133,11 @@ def test_the_refusal_offers_to_change_sides_and_then_to_discard_both(overlap):
     undo, both = commands_in(refused.value.remedy)
 
     # The first command reinstates "new", so that "old" can be retired.
-    assert admin(*undo).code == 0
+    assert run_admin_process(*undo).code == 0
     overlap.retire("old")
     assert overlap.latest_keys() == {"first", "old", "new"}
 
-    assert admin(*both).code == 0
+    assert run_admin_process(*both).code == 0
     assert overlap.latest_keys() == {"first"}
 
 
@@ -195,7 +195,7 @@ def test_a_printed_command_names_the_retired_timelines_whose_writes_it_drops(ove
     overlap.write("first", "forgotten")
 
     keep_first, _ = overlap.printed_commands()
-    assert admin(*keep_first).code == 0
+    assert run_admin_process(*keep_first).code == 0
     assert overlap.latest_keys() == {"first", "forgotten"}
 
 
@@ -206,11 +206,11 @@ def test_a_command_that_is_refused_in_part_changes_nothing(overlap):
     # There is no timeline "99-", so the valid one is neither retired nor reinstated.
     new = str(overlap.timeline("new"))
     command = ("timeline-retire", "--repo", overlap.repo.location)
-    assert admin(*command, new, "99-").code == WrongHistory.exit_code
+    assert run_admin_process(*command, new, "99-").code == WrongHistory.exit_code
     assert not overlap.markers()
 
     overlap.retire("new")
-    assert admin(*command, "--undo", new, "99-").code == WrongHistory.exit_code
+    assert run_admin_process(*command, "--undo", new, "99-").code == WrongHistory.exit_code
     assert overlap.markers()
 
 
@@ -248,6 +248,6 @@ def test_a_copy_does_not_retire_both_sides_after_a_change_of_sides(overlap, tmp_
 
     # The printed command lets the target follow.
     [undo] = commands_in(problem.remedy)
-    assert admin(*undo).code == 0
+    assert run_admin_process(*undo).code == 0
     assert overlap.repo.copy_to(target).ok
     assert latest_keys_at_target() == {"first", "old", "new"}

@@ -30,7 +30,7 @@ from neumann.format.frame import Kind
 from neumann.format.table import Columns
 from neumann.storage.store.helper_jobs import FLUSH_FRAMES, VERIFY
 from neumann.storage.store.table_writer import write_runs
-from tests.backup.restore.restoring import DISK, request, run_restore
+from tests.backup.restore.restoring import DISK, restore_options, run_restore
 from tests.support.histories import Cluster, rows_in
 from tests.support.process import own_children
 
@@ -70,12 +70,12 @@ def test_helpers_change_no_row(
     cluster.seal()
     target = parse_target(until_index=index)
 
-    helped = run_restore(request(target, cluster, f"{tmp_path}/helped"))
+    helped = run_restore(restore_options(target, cluster, f"{tmp_path}/helped"))
     assert set(jobs) == {FLUSH_FRAMES, VERIFY}
     assert rows_in(DISK, f"{tmp_path}/helped") == cluster.rows_at(index)
 
     monkeypatch.setattr(helpers, "useful_count", lambda _: 0)
-    alone = run_restore(request(target, cluster, f"{tmp_path}/alone"))
+    alone = run_restore(restore_options(target, cluster, f"{tmp_path}/alone"))
     assert alone.restored.digest == helped.restored.digest
 
 
@@ -95,14 +95,14 @@ def test_no_helper_gets_the_frame_of_the_cut(tmp_path: Path) -> None:
     frame = cluster.write(Kind.DATA, [encode_put("cut", f"{number}", b"\x01") for number in range(10)])
     cluster.seal()
 
-    run_restore(request(parse_target(until_index=frame.first + 6), cluster, f"{tmp_path}/to"))
+    run_restore(restore_options(parse_target(until_index=frame.first + 6), cluster, f"{tmp_path}/to"))
     assert [key for table, key in rows_in(DISK, f"{tmp_path}/to") if table == "cut"] == list("0123456")
 
 
 @pytest.mark.integration
 def test_a_helper_that_dies_changes_nothing(tmp_path: Path) -> None:
     cluster = plain_puts(tmp_path)
-    options = request(parse_target(until="latest"), cluster, f"{tmp_path}/to")
+    options = restore_options(parse_target(until="latest"), cluster, f"{tmp_path}/to")
     submit = helpers.Helpers.submit
     others = own_children()
 
@@ -186,4 +186,4 @@ def test_a_full_disk_under_a_helper_has_a_remedy(tmp_path: Path, monkeypatch: py
     monkeypatch.setattr(worker, "PROGRAM", full + worker.PROGRAM)
 
     with pytest.raises(DiskFull, match="what was there is unchanged; free disk space"):
-        run_restore(request(parse_target(until="latest"), plain_puts(tmp_path), f"{tmp_path}/to"))
+        run_restore(restore_options(parse_target(until="latest"), plain_puts(tmp_path), f"{tmp_path}/to"))

@@ -21,7 +21,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import BeyondArchive, RefusedByState
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.special import Marker, Noop
-from tests.backup.restore.restoring import by_time, own, request, run_restore
+from tests.backup.restore.restoring import by_time, restore_options, run_restore, timeline_of
 from tests.support.histories import SECOND, Cluster, Frame, make_env
 from tests.support.restores import plan_restore
 
@@ -55,7 +55,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path: Path) -> Cluster:
 
 def plan(cluster: Cluster, time_ns: int, *, exclusive: bool = False) -> RestorePlan:
     """Plan a restore to this time. With `exclusive`, a frame of exactly that time is left out."""
-    options = request(by_time(time_ns, exclusive), cluster, f"{cluster.archive}-to")
+    options = restore_options(by_time(time_ns, exclusive), cluster, f"{cluster.archive}-to")
     return plan_restore(make_env(DISK), options)
 
 
@@ -86,7 +86,7 @@ def test_what_is_shown_as_recoverable_is_the_end_and_nothing_less(cluster: Clust
     (windows,) = survey(DISK, Source(cluster.archive, "")).recoverable.values()
     printed = str(windows[-1]).partition(" .. ")[2].partition(" (")[0]  # "<start> .. <end> (...)"
 
-    options = request(parse_target(until=printed), cluster, f"{cluster.archive}-to")
+    options = restore_options(parse_target(until=printed), cluster, f"{cluster.archive}-to")
     assert plan_restore(make_env(DISK), options).path.cut.index == end.last
     with pytest.raises(BeyondArchive):
         plan(cluster, end.time_ns + 1)
@@ -108,7 +108,7 @@ def test_the_clock_matters_only_if_the_restored_membership_has_peers(tmp_path: P
 
     def restored_index(frame: Frame) -> int:
         """Plan a restore to this frame on a machine whose clock is an hour behind the log."""
-        options = request(parse_target(until_index=frame.last), cluster, f"{cluster.archive}-to")
+        options = restore_options(parse_target(until_index=frame.last), cluster, f"{cluster.archive}-to")
         return plan_restore(make_env(DISK, alone.time_ns - HOUR), options).path.cut.index
 
     assert restored_index(alone) == alone.last
@@ -126,7 +126,7 @@ def test_a_machine_whose_clock_is_behind_the_archive_restores_nothing(tmp_path: 
     cluster.write_special(Marker(seal=True, clock_ns=clock_ns, clocks=3))
     cluster.copy_archive()
 
-    options = request(by_time(end.time_ns), cluster, f"{cluster.archive}-to")
+    options = restore_options(by_time(end.time_ns), cluster, f"{cluster.archive}-to")
     with pytest.raises(RefusedByState) as refused:
         plan_restore(make_env(DISK, clock_ns - 3 * SECOND), options)
     assert refused.value.detail["reason"] == "slow_clock"
@@ -143,7 +143,7 @@ def test_the_clock_is_compared_with_all_timelines(tmp_path: Path) -> None:
     cluster.seal()
 
     # The first restore creates a timeline, which runs for an hour.
-    run_restore(request(parse_target(until_index=index), cluster))
+    run_restore(restore_options(parse_target(until_index=index), cluster))
     child = Cluster.restored(cluster, cluster.root, cluster.rows)
     clock_ns = child.manifest.history.records[-1].time_ns + HOUR
     child.wall_ns = clock_ns - SECOND
@@ -151,7 +151,7 @@ def test_the_clock_is_compared_with_all_timelines(tmp_path: Path) -> None:
     child.copy_archive()
 
     # A second restore of the original timeline is refused while its clock shows a time within that hour.
-    again = request(parse_target(until_index=index), cluster, timeline=own(cluster))
+    again = restore_options(parse_target(until_index=index), cluster, timeline=timeline_of(cluster))
     with pytest.raises(RefusedByState) as refused:
         plan_restore(make_env(DISK, clock_ns - HOUR // 2), again)
     assert refused.value.detail["reason"] == "slow_clock"

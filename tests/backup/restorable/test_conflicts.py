@@ -5,8 +5,8 @@ that the newest lacks, and no operator chose to discard them. `latest` is then r
 until one side is retired.
 
 `Cluster` (tests/support/histories.py) writes the log and the snapshots of a cluster without running a node,
-and knows the rows at each index. Its `seal()` ends a log segment and archives it. `own(cluster)` is the id of
-its timeline.
+and knows the rows at each index. Its `seal()` ends a log segment and archives it. `timeline_of(cluster)` is
+the id of its timeline.
 """
 
 from pathlib import Path
@@ -24,7 +24,7 @@ from neumann.format.frame import Kind
 from neumann.format.ids import Configuration
 from neumann.format.names import Paths
 from neumann.format.special import Ended
-from tests.backup.restore.restoring import DISK, own, recover, request
+from tests.backup.restore.restoring import DISK, recover, restore_options, timeline_of
 from tests.support.histories import SECOND, T0, Cluster, make_env
 from tests.support.restores import plan_restore
 
@@ -43,7 +43,7 @@ def first(tmp_path):
 
 def write(cluster):
     """Write and archive a new row. Its timestamp is earlier than that of every restore."""
-    cluster.put(f"{own(cluster)} {len(cluster.frames)}", 1)
+    cluster.put(f"{timeline_of(cluster)} {len(cluster.frames)}", 1)
     cluster.seal()
 
 
@@ -57,7 +57,7 @@ def restore(parent, name, target=LATEST, hour=1, **options):
     rows = dict(parent.rows)
     env = make_env(DISK, T0 + hour * HOUR)
     execute = execute_automatic if options.get("is_automatic") else execute_plan
-    execute(env, plan_restore(env, request(target, parent, root, **options)))
+    execute(env, plan_restore(env, restore_options(target, parent, root, **options)))
 
     def start():
         child = Cluster.restored(parent, root, rows)
@@ -101,12 +101,12 @@ def test_a_late_write_of_any_ancestor_conflicts_and_either_side_can_be_kept(
         last = restore_and_start(last, name, is_automatic=is_automatic)
         write(last)
     first.seal()
-    assert latest_timeline(first) == own(last)
+    assert latest_timeline(first) == timeline_of(last)
 
     # A write is. The error says which timelines to retire in order to keep each side.
     write(first)
     kept = first if keeps_first else last
-    retire(first, conflict_details(first)["retire"][own(kept)])
+    retire(first, conflict_details(first)["retire"][timeline_of(kept)])
     assert recover(LATEST, first, f"{tmp_path}/result") == kept.rows
 
 
@@ -116,7 +116,7 @@ def test_a_fenced_parent_is_no_rival(first):
     first.write_special(Ended(child.manifest.history.timeline, "fenced"))
     first.seal()
 
-    assert latest_timeline(first) == own(child)
+    assert latest_timeline(first) == timeline_of(child)
 
 
 def test_an_unreadable_file_beyond_the_fork_may_hold_a_write(first):
@@ -124,7 +124,7 @@ def test_an_unreadable_file_beyond_the_fork_may_hold_a_write(first):
     write(first)
     max(Path(first.archive).glob("00000001-*.wal")).write_bytes(b"garbage")
 
-    assert conflict_details(first)["timelines"] == [own(first), own(child)]
+    assert conflict_details(first)["timelines"] == [timeline_of(first), timeline_of(child)]
 
 
 def test_a_restore_to_an_earlier_point_discards_the_branches_that_it_saw(first):
@@ -134,7 +134,7 @@ def test_a_restore_to_an_earlier_point_discards_the_branches_that_it_saw(first):
     chosen = restore_and_start(first, "chosen", point)
     successor = restore_and_start(chosen, "successor")
 
-    assert latest_timeline(first) == own(successor)
+    assert latest_timeline(first) == timeline_of(successor)
 
 
 @EITHER_CLOCK_IS_FAST
@@ -143,13 +143,13 @@ def test_of_two_siblings_the_one_with_writes_is_latest_and_two_writers_conflict(
     first, hours, writer_ranks_higher
 ):
     starts = [restore(first, str(hour), hour=hour, is_automatic=True) for hour in hours]
-    writer, other = sorted((start() for start in starts), key=own, reverse=writer_ranks_higher)
+    writer, other = sorted((start() for start in starts), key=timeline_of, reverse=writer_ranks_higher)
 
-    assert latest_timeline(first) == max(own(writer), own(other))
+    assert latest_timeline(first) == max(timeline_of(writer), timeline_of(other))
 
     # One sibling writes. It is `latest`, and its membership counts, whichever id is higher.
     write(writer)
-    assert latest_timeline(first) == own(writer)
+    assert latest_timeline(first) == timeline_of(writer)
     catalog = Catalog(DISK, first.archive)
     history = writer.manifest.history
     assert not timelines.competitors(catalog, history.timeline)
@@ -161,8 +161,10 @@ def test_of_two_siblings_the_one_with_writes_is_latest_and_two_writers_conflict(
 
     # Both have written.
     write(other)
-    assert str(timelines.current(Catalog(DISK, first.archive)).timeline) == max(own(writer), own(other))
-    assert set(conflict_details(first)["timelines"]) == {own(writer), own(other)}
+    assert str(timelines.current(Catalog(DISK, first.archive)).timeline) == max(
+        timeline_of(writer), timeline_of(other)
+    )
+    assert set(conflict_details(first)["timelines"]) == {timeline_of(writer), timeline_of(other)}
 
 
 @EITHER_CLOCK_IS_FAST
@@ -172,7 +174,7 @@ def test_a_restore_to_a_point_does_not_discard_a_sibling_that_it_never_saw(first
     write(automatic)
     chosen = start_chosen()
 
-    assert conflict_details(first)["timelines"] == [own(automatic), own(chosen)]
+    assert conflict_details(first)["timelines"] == [timeline_of(automatic), timeline_of(chosen)]
 
 
 def test_the_deletion_of_an_expired_row_is_no_client_write(first):
@@ -186,12 +188,12 @@ def test_the_deletion_of_an_expired_row_is_no_client_write(first):
     child = restore_and_start(first, "child")
 
     delete_with_record_of_token("token")
-    assert latest_timeline(first) == own(child)
+    assert latest_timeline(first) == timeline_of(child)
 
     # The record is not that of the deleted row, so this batch counts as a client's write.
     delete_with_record_of_token("another row")
     delete_with_record_of_token("token")
-    assert conflict_details(first)["timelines"] == [own(first), own(child)]
+    assert conflict_details(first)["timelines"] == [timeline_of(first), timeline_of(child)]
 
 
 @pytest.mark.parametrize("idle_runs", [1, 2])
@@ -208,4 +210,4 @@ def test_idle_runs_do_not_yield_if_the_log_of_an_earlier_write_has_expired(first
 
     late = start_late()
     write(late)
-    assert conflict_details(first)["timelines"] == [own(late), own(last)]
+    assert conflict_details(first)["timelines"] == [timeline_of(late), timeline_of(last)]

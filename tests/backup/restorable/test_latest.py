@@ -18,7 +18,7 @@ from neumann.backup.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import NotFound
 from neumann.format.special import Noop
-from tests.backup.restore.restoring import by_time, request, run_restore
+from tests.backup.restore.restoring import by_time, restore_options, run_restore
 from tests.support.histories import Cluster, make_env, rows_in, segment_files
 from tests.support.restores import RestoreOptions, plan_restore
 
@@ -34,7 +34,9 @@ def build_repository(tmp_path: Path) -> tuple[Cluster, Path, RestoreOptions]:
     cluster.snapshot(f"{repo}/snapshots")
     cluster.put("b", 2)
     cluster.seal()
-    options = request(LATEST, cluster, f"{tmp_path}/r").replace(repo=str(repo), wal_dir="", snapshot_dir="")
+    options = restore_options(LATEST, cluster, f"{tmp_path}/r").replace(
+        repo=str(repo), wal_dir="", snapshot_dir=""
+    )
     return cluster, repo, options
 
 
@@ -109,7 +111,7 @@ def test_an_empty_source_is_not_replaced_by_the_data_directory(tmp_path: Path) -
     cluster.put("a", 1)
     (tmp_path / "unmounted").mkdir()
 
-    options = request(LATEST, cluster).replace(wal_dir=f"{tmp_path}/unmounted")
+    options = restore_options(LATEST, cluster).replace(wal_dir=f"{tmp_path}/unmounted")
     with pytest.raises(NotFound):
         plan_restore(make_env(DISK), options)
 
@@ -128,7 +130,7 @@ def test_the_own_log_goes_further_than_the_archive(tmp_path: Path) -> None:
     archived = cluster.seal()
     cluster.write_special(Noop())
 
-    options = request(LATEST, cluster)
+    options = restore_options(LATEST, cluster)
     assert not plan_restore(make_env(DISK), options).notes, "no data are left out"
 
     # A write that only the node's own log has gets a note, unless the target is an earlier one.
@@ -156,10 +158,10 @@ def test_a_corrupt_local_log_hinders_no_restore(tmp_path: Path) -> None:
     for path in segment_files(cluster.paths.wal):
         path.write_bytes(bytes(100))
 
-    assert not plan_restore(make_env(DISK), request(LATEST, cluster)).notes
+    assert not plan_restore(make_env(DISK), restore_options(LATEST, cluster)).notes
 
     # A log that cannot even be listed gets a note.
     shutil.rmtree(cluster.paths.wal)
     Path(cluster.paths.wal).write_text("no directory")
-    (note,) = plan_restore(make_env(DISK), request(LATEST, cluster)).notes
+    (note,) = plan_restore(make_env(DISK), restore_options(LATEST, cluster)).notes
     assert "can't be read" in note

@@ -20,7 +20,7 @@ from neumann.backup.archive.targets import parse_target
 from neumann.backup.restorable.survey import survey
 from neumann.errors import ArchiveGap, BeyondArchive, NeumannError, NotFound
 from neumann.format.manifest import Archiving
-from tests.backup.restore.restoring import DISK, request, run_restore
+from tests.backup.restore.restoring import DISK, restore_options, run_restore
 from tests.support.histories import SECOND, T0, Cluster, make_env, segment_files
 from tests.support.restores import plan_restore, restore
 
@@ -47,7 +47,7 @@ def surveyed_problems(cluster: Cluster, *, restored_to: str) -> list[NeumannErro
 
     code = 0
     try:
-        plan_restore(make_env(DISK), request(LATEST, cluster, restored_to))
+        plan_restore(make_env(DISK), restore_options(LATEST, cluster, restored_to))
     except NeumannError as error:
         code = error.exit_code
     assert exit_code_of(problems) == code, problems
@@ -79,7 +79,7 @@ def test_a_gap_between_two_segments_is_reported_once(cluster: Cluster, tmp_path:
 
 def test_a_parents_log_that_ends_before_the_fork(cluster: Cluster, tmp_path: Path) -> None:
     """The child timeline's log is complete, but the end of the parent's log before it is missing."""
-    run_restore(request(LATEST, cluster))
+    run_restore(restore_options(LATEST, cluster))
     last_segments = segment_files(cluster.archive)[-2:]
     child = Cluster.restored(cluster, cluster.root, cluster.rows)
     child.wall_ns += 60 * SECOND
@@ -108,7 +108,7 @@ def test_a_log_that_begins_late_without_a_snapshot_is_a_gap(cluster: Cluster, tm
 
 def test_a_clone_has_no_empty_beginning(cluster: Cluster, tmp_path: Path) -> None:
     """A clone starts with restored rows, so its log alone cannot be replayed from an empty state."""
-    run_restore(request(LATEST, cluster, f"{tmp_path}/clone", as_new_cluster=True))
+    run_restore(restore_options(LATEST, cluster, f"{tmp_path}/clone", as_new_cluster=True))
     cluster.archive = f"{tmp_path}/other"
     DISK.make_dirs(cluster.archive)
     clone = Cluster.restored(cluster, f"{tmp_path}/clone", cluster.rows)
@@ -141,9 +141,11 @@ def test_a_timeline_that_was_given_up_and_whose_log_has_gone_is_no_loss(
 ) -> None:
     """Retention keeps its history file forever. If that were a gap, the alarm would never end."""
     # A first restore creates a timeline, which a second restore abandons.
-    run_restore(request(parse_target(until_index=4), cluster, f"{tmp_path}/first"))
+    run_restore(restore_options(parse_target(until_index=4), cluster, f"{tmp_path}/first"))
     Cluster.restored(cluster, f"{tmp_path}/first", cluster.rows_at(4))
-    options = request(LATEST, cluster, f"{tmp_path}/second", timeline=str(cluster.manifest.history.timeline))
+    options = restore_options(
+        LATEST, cluster, f"{tmp_path}/second", timeline=str(cluster.manifest.history.timeline)
+    )
     env = make_env(DISK, now_ns=T0 + 7200 * SECOND)
     asyncio.run(restore(env, plan_restore(env, options)))
     second = Cluster.restored(cluster, f"{tmp_path}/second", cluster.rows)

@@ -14,7 +14,7 @@ from tests.support.restores import RestoreOptions, plan_restore, restore
 DISK = RealDisk()
 
 
-def request(target: Target, cluster: Cluster, to: str = "", **more: object) -> RestoreOptions:
+def restore_options(target: Target, cluster: Cluster, to: str = "", **more: object) -> RestoreOptions:
     """Return the options that restore the cluster's archive to `target`, in place or into `to`.
 
     Snapshots are read from the directory `<archive>-snapshots`, if it exists. With `to`, the data directory
@@ -42,12 +42,12 @@ def run_restore(wanted: RestoreOptions, peers: Peers | None = None) -> RestoreRe
 
 def recover(target: Target, cluster: Cluster, to: str, **more: object) -> Rows:
     """Restore into the directory `to`, and return its rows."""
-    report = run_restore(request(target, cluster, to, **more))
+    report = run_restore(restore_options(target, cluster, to, **more))
     assert report.restored.rows == len(rows_in(DISK, to))
     return rows_in(DISK, to)
 
 
-def own(cluster: Cluster) -> str:
+def timeline_of(cluster: Cluster) -> str:
     """Return the name of the cluster's own timeline, as --timeline takes it."""
     return str(cluster.manifest.history.timeline)
 

@@ -21,7 +21,7 @@ from neumann.errors import InUse
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.peer_list import peers_line
 from tests.support.bits import flip
-from tests.support.cli import files, run_admin
+from tests.support.cli import contents_of, run_admin
 from tests.support.histories import Cluster
 
 pytestmark = pytest.mark.integration
@@ -85,13 +85,13 @@ def test_init_cluster_refuses_peers_that_the_repository_has_outdated(run, repo, 
     shutil.rmtree(repo / absent)
     if command == ADOPT:
         shutil.rmtree(tmp_path / "data/raft")
-    before = files(tmp_path / "data/store"), files(repo)
+    before = contents_of(tmp_path / "data/store"), contents_of(repo)
 
     refused = run(command, repo)
 
     assert refused.code == InUse.exit_code
     assert peers_line(addresses(1, 4, 5)) in refused.err
-    assert (files(tmp_path / "data/store"), files(repo)) == before
+    assert (contents_of(tmp_path / "data/store"), contents_of(repo)) == before
 
 
 def test_rejoin_finds_the_members_in_an_encrypted_repository(run, repo, tmp_path):

@@ -14,7 +14,7 @@ from neumann.backup.archive.targets import parse_target
 from neumann.errors import WrongHistory
 from neumann.format.names import Paths
 from neumann.storage.store.manifests import load_newest
-from tests.backup.restore.restoring import DISK, own, recover, request, run_restore
+from tests.backup.restore.restoring import DISK, recover, restore_options, run_restore, timeline_of
 from tests.support.histories import Cluster, make_env
 from tests.support.restores import plan_restore
 
@@ -23,7 +23,7 @@ LATEST = parse_target(until="latest")
 
 def clone(cluster: Cluster, root: str) -> Cluster:
     """Restore the cluster as a new one in `root`. The result uses the same archive."""
-    run_restore(request(LATEST, cluster, root, as_new_cluster=True))
+    run_restore(restore_options(LATEST, cluster, root, as_new_cluster=True))
     return Cluster.restored(cluster, root, cluster.rows)
 
 
@@ -44,18 +44,18 @@ def test_an_archive_with_files_of_a_clone_needs_a_timeline(tmp_path: Path) -> No
     copy.seal()
     copy.put("d", 4)
     copy.seal()
-    original_timeline, clone_timeline = own(cluster), own(copy)
+    original_timeline, clone_timeline = timeline_of(cluster), timeline_of(copy)
     Path(cluster.archive, min(copy.archived)).write_bytes(b"")
 
     # Without --timeline the restore is refused, and the remedy offers both.
     with pytest.raises(WrongHistory) as refused:
-        plan_restore(make_env(DISK), request(LATEST, cluster, f"{tmp_path}/x"))
+        plan_restore(make_env(DISK), restore_options(LATEST, cluster, f"{tmp_path}/x"))
     assert len(refused.value.detail["clusters"]) == 2
     assert f"--timeline {original_timeline}" in refused.value.remedy
     assert f"--timeline {clone_timeline}" in refused.value.remedy
 
     # With the original's timeline it succeeds, and reports that the clone's files are not used.
-    options = request(LATEST, cluster, f"{tmp_path}/y", timeline=original_timeline)
+    options = restore_options(LATEST, cluster, f"{tmp_path}/y", timeline=original_timeline)
     notes = plan_restore(make_env(DISK), options).notes
     assert any("not used" in note and copy.manifest.history.cluster_id.hex() in note for note in notes)
     assert recover(LATEST, cluster, f"{tmp_path}/y", timeline=original_timeline) == cluster.rows

@@ -9,7 +9,7 @@ import pytest
 from neumann.backup.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt
-from tests.backup.restore.restoring import request
+from tests.backup.restore.restoring import restore_options
 from tests.support.bits import flip
 from tests.support.histories import Cluster, make_env, segment_files
 from tests.support.restores import plan_restore
@@ -33,7 +33,9 @@ def test_a_corrupt_snapshot_is_skipped_and_reported(tmp_path: Path) -> None:
     cluster, table = _backed_up(tmp_path)
     flip(table, 12)
 
-    plan = plan_restore(make_env(DISK), request(parse_target(until="latest"), cluster, f"{tmp_path}/r"))
+    plan = plan_restore(
+        make_env(DISK), restore_options(parse_target(until="latest"), cluster, f"{tmp_path}/r")
+    )
 
     assert any("corrupt and not used" in note for note in plan.notes)
     assert plan.path.snapshot.kind == "the empty initial state"
@@ -48,7 +50,7 @@ def test_a_corrupt_snapshot_that_is_needed_is_named(tmp_path: Path) -> None:
     cluster, table = _backed_up(tmp_path)
     segment_files(cluster.archive)[0].unlink()
     good = table.read_bytes()
-    options = request(parse_target(until="latest"), cluster, f"{tmp_path}/r")
+    options = restore_options(parse_target(until="latest"), cluster, f"{tmp_path}/r")
 
     # Its table file is corrupt.
     flip(table, 12)

@@ -14,7 +14,7 @@ from neumann.backup.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import DiskFull
 from neumann.format import names
-from tests.backup.restore.restoring import request
+from tests.backup.restore.restoring import restore_options
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
@@ -71,7 +71,7 @@ def bytes_needed_for_tables(cluster: Cluster, options: RestoreOptions) -> int:
 async def test_linked_tables_need_no_disk_space(cluster: Cluster) -> None:
     """Bug: the uncompressed size of all tables had to be free, even of linked ones. A half-full disk could
     not be restored in place, although the dry run had succeeded."""
-    options = request(LATEST, cluster).replace(snapshot_dir="")
+    options = restore_options(LATEST, cluster).replace(snapshot_dir="")
     assert bytes_needed_for_tables(cluster, options) == 0
 
     env = make_env(DiskWithFreeSpace(table_bytes(cluster) + 2 * SEGMENT_BYTES))
@@ -84,13 +84,13 @@ async def test_linked_tables_need_no_disk_space(cluster: Cluster) -> None:
 def test_copied_tables_need_their_disk_space(cluster: Cluster, tmp_path: Path) -> None:
     size = table_bytes(cluster)
     # A new directory needs a copy.
-    assert bytes_needed_for_tables(cluster, request(LATEST, cluster, f"{tmp_path}/r")) == size
+    assert bytes_needed_for_tables(cluster, restore_options(LATEST, cluster, f"{tmp_path}/r")) == size
 
     # So does a restore in place, if the node has no snapshot and that of the repository is chosen.
     shutil.rmtree(cluster.paths.snapshots)
     for manifest in Path(cluster.paths.store).glob("*.manifest"):
         manifest.unlink()
-    options = request(LATEST, cluster)
+    options = restore_options(LATEST, cluster)
     assert bytes_needed_for_tables(cluster, options) == size
 
     # A delta restore reuses the node's table file if it is intact.

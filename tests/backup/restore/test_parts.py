@@ -22,7 +22,7 @@ from neumann.format import names
 from neumann.format.frame import decode_run
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader, encode_header
 from neumann.storage.wal.segment_file import intact_frames
-from tests.backup.restore.restoring import plan, request, run_restore
+from tests.backup.restore.restoring import plan, restore_options, run_restore
 from tests.support.bits import flip
 from tests.support.histories import Cluster, Rows, rows_in
 
@@ -119,7 +119,7 @@ def test_a_corrupt_part_matters_until_another_file_has_its_entries(tmp_path: Pat
 
 def restore_with_tail(cluster: Cluster, node: Cluster, to: Path) -> Rows:
     """Restore the cluster's archive to `latest` with the log of `node` as the tail, and return the rows."""
-    run_restore(request(parse_target(until="latest"), cluster, str(to), include_tail=node.root))
+    run_restore(restore_options(parse_target(until="latest"), cluster, str(to), include_tail=node.root))
     return rows_in(DISK, str(to))
 
 

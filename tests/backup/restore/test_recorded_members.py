@@ -21,7 +21,7 @@ from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.special import Ended
 from tests.support.bits import flip
-from tests.support.cli import files
+from tests.support.cli import contents_of
 from tests.support.histories import SEGMENT_BYTES, Cluster, Peers, make_env
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
@@ -89,13 +89,13 @@ async def test_a_serving_member_blocks_although_it_was_added_after_the_target(cl
 
 
 async def test_outdated_peers_are_refused_until_the_printed_line_is_set(cluster):
-    before = files(Path(cluster.paths.raft))
+    before = contents_of(Path(cluster.paths.raft))
 
     with pytest.raises(InUse) as refused:
         await restore_n1(cluster, peers=addresses(2, 3))
     assert refused.value.detail == {"reason": "outdated_peers", "peers": addresses(1, 4, 5)}
     assert CURRENT_PEERS_LINE in refused.value.remedy
-    assert files(Path(cluster.paths.raft)) == before
+    assert contents_of(Path(cluster.paths.raft)) == before
 
     report, notes = await restore_n1(cluster, peers=addresses(4, 5))
     assert report.adopted

@@ -1,8 +1,8 @@
 """A restore that runs again: after a kill, after success, after new writes, and to a later target.
 
 If the directory already holds the requested restore, nothing changes and the report has `already`. The option
-`again` forces a new restore. `request(target, cluster, to)` builds the options for a restore of the cluster's
-archive into `to`, or in place without it. `own` names a cluster's timeline.
+`again` forces a new restore. `restore_options(target, cluster, to)` builds the options for a restore of the
+cluster's archive into `to`, or in place without it. `timeline_of` names a cluster's timeline.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import pytest
 from neumann.backup.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, BeyondArchive, NeumannError, RefusedByState
-from tests.backup.restore.restoring import by_time, own, request, run_restore
+from tests.backup.restore.restoring import by_time, restore_options, run_restore, timeline_of
 from tests.support.histories import Cluster, make_env, rows_in
 from tests.support.restores import plan_restore
 
@@ -34,12 +34,12 @@ def test_to_resumes_after_a_kill_and_knows_its_own_result(tmp_path: Path) -> Non
     (to / "scratch" / "restore" / "store" / "half").write_text("written")
     (to / "lock").write_text("")
 
-    options = request(parse_target(until_index=1), cluster, str(to))
+    options = restore_options(parse_target(until_index=1), cluster, str(to))
     assert not run_restore(options).already
     assert run_restore(options).already
 
     # Another target, or a forced restore, does not overwrite the result.
-    other = request(parse_target(until_index=2), cluster, str(to))
+    other = restore_options(parse_target(until_index=2), cluster, str(to))
     for refused in (other, options.replace(again=True)):
         with pytest.raises(RefusedByState) as refusal:
             run_restore(refused)
@@ -55,7 +55,7 @@ def test_a_repeat_reports_that_the_directory_has_advanced(tmp_path: Path) -> Non
     cluster.put("mistake", 3)
     cluster.seal()
 
-    options = request(parse_target(until_index=reached.last), cluster)
+    options = restore_options(parse_target(until_index=reached.last), cluster)
     run_restore(options)
     rows = rows_in(DISK, cluster.root)
 
@@ -72,7 +72,7 @@ def test_a_repeat_reports_that_the_directory_has_advanced(tmp_path: Path) -> Non
     assert again.end_index == written.last
 
     # A forced restore discards that write.
-    forced = run_restore(options.replace(again=True, timeline=own(cluster)))
+    forced = run_restore(options.replace(again=True, timeline=timeline_of(cluster)))
     assert not forced.already
     assert rows_in(DISK, cluster.root) == rows
 
@@ -99,7 +99,7 @@ def test_what_was_restored_and_is_not_there_is_not_called_restored(
     cluster.snapshot(f"{cluster.archive}-snapshots")
     cluster.put("b", 2)
     cluster.seal()
-    options = request(parse_target(until="latest"), cluster, f"{tmp_path}/r" if is_to else "")
+    options = restore_options(parse_target(until="latest"), cluster, f"{tmp_path}/r" if is_to else "")
     run_restore(options)
 
     # A part of the restored state is deleted.
@@ -133,28 +133,28 @@ def test_a_restore_that_ended_too_early_names_the_older_timeline(tmp_path: Path)
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
     frames = [cluster.put(f"k{number}", number) for number in range(6)]
     cluster.seal("good")
-    run_restore(request(parse_target(until_index=2), cluster))
-    old_timeline = own(cluster)
+    run_restore(restore_options(parse_target(until_index=2), cluster))
+    old_timeline = timeline_of(cluster)
 
     # A time finds the older timeline automatically.
-    planned = plan_restore(make_env(DISK), request(by_time(frames[3].time_ns), cluster))
+    planned = plan_restore(make_env(DISK), restore_options(by_time(frames[3].time_ns), cluster))
     assert planned.path.origin[1] == 4
 
     # For an index and a name, the remedy names it, and so does a note for `latest`.
     for target in (parse_target(until_index=4), parse_target(until_name="good")):
         with pytest.raises(NeumannError) as refused:
-            run_restore(request(target, cluster))
+            run_restore(restore_options(target, cluster))
         assert f"--timeline {old_timeline}" in refused.value.remedy
         assert refused.value.exit_code in (BadInput.exit_code, BeyondArchive.exit_code)
-    latest = plan_restore(make_env(DISK), request(parse_target(until="latest"), cluster))
+    latest = plan_restore(make_env(DISK), restore_options(parse_target(until="latest"), cluster))
     assert any(f"--timeline {old_timeline}" in note for note in latest.notes)
 
     # An index that no timeline has gets no such advice.
-    beyond = request(parse_target(until_index=99), cluster)
+    beyond = restore_options(parse_target(until_index=99), cluster)
     with pytest.raises(NeumannError) as refused:
         run_restore(beyond)
     assert "--timeline" not in refused.value.remedy
 
     # The advice works.
-    run_restore(request(parse_target(until_index=4), cluster, timeline=old_timeline))
+    run_restore(restore_options(parse_target(until_index=4), cluster, timeline=old_timeline))
     assert rows_in(DISK, cluster.root) == cluster.rows_at(4)

@@ -4,9 +4,9 @@ A `Cluster` (tests/support/histories.py) writes a log without a running node, ar
 and knows the expected rows at each index (`rows_at`). Its writes return a frame, with `last` (its last index)
 and `time_ns`. The number passed to `Cluster.fresh` is a random seed.
 
-From restoring.py: `request(target, cluster, to)` builds the options of a restore into `to`, or in place
-without it, `recover` restores and returns the rows, and `own` names a cluster's timeline. In a plan,
-`path.cut` is the last entry to restore.
+From restoring.py: `restore_options(target, cluster, to)` builds the options of a restore into `to`, or in
+place without it, `recover` restores and returns the rows, and `timeline_of` names a cluster's timeline. In a
+plan, `path.cut` is the last entry to restore.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from neumann.format.node_files import Vote, decode_vote, encode_vote_slot
 from neumann.format.special import Marker
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.wal.slots import TwoSlotFile
-from tests.backup.restore.restoring import DISK, by_time, own, recover, request, run_restore
+from tests.backup.restore.restoring import DISK, by_time, recover, restore_options, run_restore, timeline_of
 from tests.support.histories import (
     SECOND,
     T0,
@@ -115,7 +115,7 @@ def test_random_targets_across_restores(tmp_path: Path, seed: int) -> None:
         frame = rng.choice(cluster.frames)
         index = rng.randint(frame.first, frame.last)
         to = f"{tmp_path}/g{generation}"
-        rows = recover(parse_target(until_index=index), cluster, to, timeline=own(cluster))
+        rows = recover(parse_target(until_index=index), cluster, to, timeline=timeline_of(cluster))
         assert rows == cluster.rows_at(index)
         cluster = Cluster.restored(cluster, to, rows)
     cluster.work(25)
@@ -131,7 +131,7 @@ def test_random_targets_across_restores(tmp_path: Path, seed: int) -> None:
             continue
         target = parse_target(until_index=index) if by_index else by_time(time_ns)
         expected = cluster.rows_at(index if by_index else cluster.index_at(time_ns))
-        assert recover(target, cluster, f"{tmp_path}/x{number}", timeline=own(cluster)) == expected
+        assert recover(target, cluster, f"{tmp_path}/x{number}", timeline=timeline_of(cluster)) == expected
 
 
 def test_in_place_restore_sets_the_old_state_aside_and_is_repeated_harmlessly(tmp_path: Path) -> None:
@@ -140,7 +140,7 @@ def test_in_place_restore_sets_the_old_state_aside_and_is_repeated_harmlessly(tm
     reached = cluster.put("last", 2)
     cluster.put("mistake", 3)
     cluster.seal()
-    options = request(by_time(reached.time_ns), cluster)
+    options = restore_options(by_time(reached.time_ns), cluster)
 
     report = run_restore(options)
 
@@ -174,7 +174,9 @@ def test_dry_run_needs_no_data_directory_and_changes_nothing(tmp_path: Path) -> 
     cluster.seal()
     before = sorted(str(path) for path in tmp_path.rglob("*"))
 
-    options = request(by_time(left_out.time_ns, exclusive=True), cluster, f"{tmp_path}/nowhere/at/all")
+    options = restore_options(
+        by_time(left_out.time_ns, exclusive=True), cluster, f"{tmp_path}/nowhere/at/all"
+    )
     plan = dry_run(options)
 
     summary = plan_json(summarize(plan))
@@ -194,7 +196,7 @@ def test_a_cut_inside_a_frame_is_reported(tmp_path: Path) -> None:
     frame = cluster.data(5)
     cluster.seal()
 
-    plan = dry_run(request(parse_target(until_index=frame.first + 2), cluster))
+    plan = dry_run(restore_options(parse_target(until_index=frame.first + 2), cluster))
 
     assert plan_json(summarize(plan))["cut"]["inside_frame"] is True
     assert any("inside of one frame" in line for line in plan_lines(summarize(plan)))
@@ -212,22 +214,22 @@ def test_targets_outside_the_archive_print_what_is_recoverable_and_it_is_true(tm
 
     # A target after the window and one before it get the same remedy.
     with pytest.raises(BeyondArchive) as after:
-        dry_run(request(by_time(end.time_ns + 1), cluster, f"{tmp_path}/x"))
+        dry_run(restore_options(by_time(end.time_ns + 1), cluster, f"{tmp_path}/x"))
     with pytest.raises(BeyondArchive) as before:
-        dry_run(request(by_time(T0), cluster, f"{tmp_path}/x"))
+        dry_run(restore_options(by_time(T0), cluster, f"{tmp_path}/x"))
     assert after.value.exit_code == 3
     begin, _, stop = after.value.remedy.removeprefix("recoverable: ").partition(" .. ")
     assert before.value.remedy == after.value.remedy
 
     # Both printed times can be restored.
     for text in (begin, stop.partition(" ")[0]):
-        plan = dry_run(request(parse_target(until=text), cluster, f"{tmp_path}/x"))
+        plan = dry_run(restore_options(parse_target(until=text), cluster, f"{tmp_path}/x"))
         assert plan.path.cut.index <= end.last
 
     # The window ends with the last archived entry.
     with pytest.raises(BeyondArchive):
-        dry_run(request(parse_target(until_index=end.last + 1), cluster, f"{tmp_path}/x"))
-    latest = dry_run(request(LATEST, cluster, f"{tmp_path}/x"))
+        dry_run(restore_options(parse_target(until_index=end.last + 1), cluster, f"{tmp_path}/x"))
+    latest = dry_run(restore_options(LATEST, cluster, f"{tmp_path}/x"))
     assert latest.path.cut.index == end.last > first.last
 
 
@@ -248,15 +250,15 @@ def test_every_window_that_is_printed_is_accepted(tmp_path: Path, seed: int) -> 
     assert windows
     for window in windows:
         for index in {window.first_index, window.last_index}:
-            options = request(parse_target(until_index=index), cluster, f"{tmp_path}/x")
+            options = restore_options(parse_target(until_index=index), cluster, f"{tmp_path}/x")
             assert dry_run(options).path.cut.index == index
 
         # A window is printed as "TIME .. TIME (index ...)".
         begin, _, end = str(window).partition(" (")[0].partition(" .. ")
         for text in {begin, end} - {"the beginning"}:
-            dry_run(request(parse_target(until=text), cluster, f"{tmp_path}/x"))
+            dry_run(restore_options(parse_target(until=text), cluster, f"{tmp_path}/x"))
 
-        beyond = request(parse_target(until_index=window.last_index + 1), cluster, f"{tmp_path}/x")
+        beyond = restore_options(parse_target(until_index=window.last_index + 1), cluster, f"{tmp_path}/x")
         with pytest.raises(NeumannError) as refused:
             dry_run(beyond)
         assert refused.value.exit_code in (BeyondArchive.exit_code, ArchiveGap.exit_code)
@@ -270,11 +272,11 @@ def test_a_snapshot_alone_is_a_window_of_one_point(tmp_path: Path) -> None:
         path.unlink()
 
     with pytest.raises(BeyondArchive) as refused:
-        dry_run(request(by_time(manifest.time_ns + 1), cluster, f"{tmp_path}/x"))
+        dry_run(restore_options(by_time(manifest.time_ns + 1), cluster, f"{tmp_path}/x"))
 
     begin, _, end = refused.value.remedy.removeprefix("recoverable: ").partition(" (")[0].partition(" .. ")
     assert begin == end
-    plan = dry_run(request(parse_target(until=begin), cluster, f"{tmp_path}/x"))
+    plan = dry_run(restore_options(parse_target(until=begin), cluster, f"{tmp_path}/x"))
     assert plan.path.cut.index == manifest.point.index
 
 
@@ -291,9 +293,9 @@ def test_restore_points_by_name(tmp_path: Path) -> None:
     assert revision == 1
 
     with pytest.raises(BeyondArchive, match="before-upgrade, twice"):
-        dry_run(request(parse_target(until_name="nope"), cluster))
+        dry_run(restore_options(parse_target(until_name="nope"), cluster))
     with pytest.raises(BadInput) as refused:
-        dry_run(request(parse_target(until_name="twice"), cluster))
+        dry_run(restore_options(parse_target(until_name="twice"), cluster))
     assert len(refused.value.detail["indexes"]) == 2
 
 
@@ -306,7 +308,7 @@ def test_an_index_that_no_entry_has(tmp_path: Path) -> None:
     child.seal()
 
     with pytest.raises(BadInput, match="name the same rows"):
-        dry_run(request(parse_target(until_index=1000), cluster, f"{tmp_path}/x"))
+        dry_run(restore_options(parse_target(until_index=1000), cluster, f"{tmp_path}/x"))
     base = child.manifest.point.index
     assert recover(parse_target(until_index=base), cluster, f"{tmp_path}/y") == rows
 
@@ -314,7 +316,7 @@ def test_an_index_that_no_entry_has(tmp_path: Path) -> None:
 def test_a_living_cluster_and_a_locked_directory_are_refused(tmp_path: Path) -> None:
     cluster = cluster_with_one_archived_put(tmp_path, seed=8)
     alive = {"cluster_id": cluster.manifest.history.cluster_id, "serves": True}
-    options = request(LATEST, cluster, peers={"n2": "h2:7878", "n3": "h3:7878"})
+    options = restore_options(LATEST, cluster, peers={"n2": "h2:7878", "n3": "h3:7878"})
     before = rows_in(DISK, cluster.root)
 
     # Either peer still serves the cluster.
@@ -340,7 +342,7 @@ def test_a_restored_node_can_lead_whatever_vote_it_had(tmp_path: Path) -> None:
     old = Vote(term=40, voted_for="n2", floor_term=7, floor_index=99)
     TwoSlotFile(DISK, cluster.paths.vote, encode_vote_slot, decode_vote).create(old)
 
-    run_restore(request(LATEST, cluster))
+    run_restore(restore_options(LATEST, cluster))
 
     _, vote = decode_vote(Path(cluster.paths.vote).read_bytes(), "vote")
     assert (vote.floor_term, vote.floor_index) == (0, 0)
@@ -362,7 +364,7 @@ def test_a_listing_that_fails_is_no_empty_archive(tmp_path: Path, monkeypatch: p
             raise OSError(errno.EIO, "Input/output error", path)
         return real_list(disk, path)
 
-    options = request(LATEST, cluster, f"{tmp_path}/r")
+    options = restore_options(LATEST, cluster, f"{tmp_path}/r")
     monkeypatch.setattr(RealDisk, "list", failing_list)
 
     with pytest.raises(OSError) as refused:
@@ -381,7 +383,7 @@ def test_a_new_timeline_is_above_all_that_clients_may_have_seen(tmp_path: Path) 
     cluster.seal()
     first = cluster.frames[0]
 
-    run_restore(request(parse_target(until_index=first.last), cluster, f"{tmp_path}/r"))
+    run_restore(restore_options(parse_target(until_index=first.last), cluster, f"{tmp_path}/r"))
 
     base = load_newest(DISK, f"{tmp_path}/r/store")
     assert base is not None
@@ -394,7 +396,7 @@ def test_a_new_timeline_is_above_all_that_clients_may_have_seen(tmp_path: Path) 
 def test_as_new_cluster_shares_nothing_with_the_old(tmp_path: Path) -> None:
     cluster = cluster_with_one_archived_put(tmp_path, seed=9)
 
-    run_restore(request(LATEST, cluster, f"{tmp_path}/r", as_new_cluster=True))
+    run_restore(restore_options(LATEST, cluster, f"{tmp_path}/r", as_new_cluster=True))
 
     base = load_newest(DISK, f"{tmp_path}/r/store")
     assert base is not None
@@ -410,7 +412,7 @@ def test_to_refuses_a_directory_that_holds_something(tmp_path: Path) -> None:
     Path(tmp_path, "r", "mine").write_text("")
 
     with pytest.raises(RefusedByState):
-        run_restore(request(LATEST, cluster, f"{tmp_path}/r"))
+        run_restore(restore_options(LATEST, cluster, f"{tmp_path}/r"))
 
 
 @pytest.mark.parametrize(
@@ -428,14 +430,14 @@ def test_every_refusal_is_an_error_of_the_product(
     cluster = Cluster.fresh(DISK, str(tmp_path), 12)
 
     with pytest.raises(error) as refused:
-        dry_run(request(target, cluster, f"{tmp_path}/r"))
+        dry_run(restore_options(target, cluster, f"{tmp_path}/r"))
 
     assert str(refused.value)
 
 
 def test_start_paused_takes_no_writes_until_resumed(tmp_path: Path) -> None:
     cluster = cluster_with_one_archived_put(tmp_path, seed=13)
-    options = request(LATEST, cluster, f"{tmp_path}/r", start_paused=True)
+    options = restore_options(LATEST, cluster, f"{tmp_path}/r", start_paused=True)
     run_restore(options)
 
     base = load_newest(DISK, Paths(f"{tmp_path}/r").store)
@@ -462,12 +464,12 @@ def test_the_tail_of_a_stopped_node_is_taken_only_on_request(tmp_path: Path) -> 
     cluster.log.close()
 
     with pytest.raises(BeyondArchive):
-        dry_run(request(parse_target(until_index=last.last), cluster, f"{tmp_path}/r"))
+        dry_run(restore_options(parse_target(until_index=last.last), cluster, f"{tmp_path}/r"))
 
     # The tail can be named by the data directory or by the log's directory.
     for number, tail in enumerate((cluster.root, cluster.paths.wal)):
         to = f"{tmp_path}/r{number}"
-        options = request(LATEST, cluster, to, include_tail=tail)
+        options = restore_options(LATEST, cluster, to, include_tail=tail)
         plan = dry_run(options)
         assert plan.path.cut.index == last.last
         assert f"entries {archived.last + 1}..{last.last} are from {cluster.paths.wal}" in plan.notes[-1]
@@ -475,7 +477,7 @@ def test_the_tail_of_a_stopped_node_is_taken_only_on_request(tmp_path: Path) -> 
         assert rows_in(DISK, to) == cluster.rows
 
     # A target within the archive gets no warning about the tail.
-    early = request(
+    early = restore_options(
         parse_target(until_index=archived.last), cluster, f"{tmp_path}/e", include_tail=cluster.root
     )
     assert not any("never have been" in note for note in dry_run(early).notes)
@@ -495,7 +497,7 @@ def test_a_torn_tail_is_named_and_what_is_before_it_can_be_reached(tmp_path: Pat
     data[position] ^= 1
     open_segment.write_bytes(data)
 
-    latest = request(LATEST, cluster, f"{tmp_path}/r", include_tail=cluster.root)
+    latest = restore_options(LATEST, cluster, f"{tmp_path}/r", include_tail=cluster.root)
     with pytest.raises(Corrupt, match=f"index {torn.last}") as refused:
         dry_run(latest)
     assert f"--until-index {good.last}" in refused.value.remedy
@@ -532,7 +534,7 @@ def test_a_delta_restore_copies_only_what_is_missing_or_corrupt(tmp_path: Path) 
             (root / "store" / name).unlink()
 
         is_delta = case != "intact, not asked for"
-        options = request(LATEST, cluster, delta=is_delta).replace(data_dir=str(root))
+        options = restore_options(LATEST, cluster, delta=is_delta).replace(data_dir=str(root))
         copied_bytes[case] = run_restore(options).copied_bytes
         assert rows_in(DISK, str(root)) == cluster.rows
 
@@ -549,7 +551,7 @@ def test_a_long_replay_holds_few_files(tmp_path: Path, monkeypatch: pytest.Monke
     cluster = Cluster.fresh(DISK, str(tmp_path), 17)
     cluster.work(120)
     cluster.seal()
-    options = request(LATEST, cluster, f"{tmp_path}/r")
+    options = restore_options(LATEST, cluster, f"{tmp_path}/r")
     env = make_env(DISK)
 
     # Count the additional open files at each report of progress.

@@ -27,7 +27,7 @@ from neumann.format import journal
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.names import Paths, table_name
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from tests.backup.restore.restoring import DISK, by_time, request
+from tests.backup.restore.restoring import DISK, by_time, restore_options
 from tests.support.bits import flip
 from tests.support.cli import run_admin
 from tests.support.histories import SECOND, Cluster, make_env, rows_in, segment_files
@@ -50,7 +50,7 @@ def restore(cluster, target, after_planning=lambda plan: None, progress=None):
     """
     env = make_env(DISK)
     to = f"{cluster.root}-restored"
-    options = request(target, cluster, to).replace(wal_dir=f"{cluster.archive}/")
+    options = restore_options(target, cluster, to).replace(wal_dir=f"{cluster.archive}/")
     with planned_restore(env, options.request, options.destination, None) as plan:
         after_planning(plan)
         report = execute_plan(env, plan, progress)
@@ -95,7 +95,7 @@ def test_a_complete_log_is_replayed_from_the_nearest_snapshot(cluster):
 
 def test_a_snapshot_in_the_data_directory_is_preferred_to_its_copy(cluster, tmp_path):
     shutil.copytree(tmp_path / "backups/snapshots", tmp_path / "node/raft/snapshots", symlinks=True)
-    options = request(by_time(cluster.frames[4].time_ns), cluster, f"{tmp_path}/to")
+    options = restore_options(by_time(cluster.frames[4].time_ns), cluster, f"{tmp_path}/to")
     options = options.replace(wal_dir=cluster.archive, data_dir=f"{tmp_path}/node")
 
     with planned_restore(make_env(DISK), options.request, options.destination, None) as plan:

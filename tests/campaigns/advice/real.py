@@ -18,9 +18,9 @@ from typing import NamedTuple
 
 from tests.campaigns.advice.rules import needless_starts
 from tests.campaigns.advice.simulated import Outcome
-from tests.campaigns.advice.steps import Step, steps
+from tests.campaigns.advice.steps import Step, parse_remedy
 from tests.support.bits import flip
-from tests.support.cluster import BIN, Cluster, Ended, Member, run
+from tests.support.cluster import BIN, Cluster, CommandResult, Member, run
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 
@@ -315,7 +315,7 @@ class RealDeadEnd:
             self.announced_losses.append(range(after + 1, after + count + 1))
 
         has_acted = False
-        for step in steps(line, here.id, self._condition_holds):
+        for step in parse_remedy(line, here.id, self._condition_holds):
             for name in step.nodes:
                 if self.fates[name] != "lost":
                     has_acted = True
@@ -346,7 +346,7 @@ class RealDeadEnd:
                 here.stop()
             here.start("--bootstrap")
 
-    def _shell(self, line: str, member: Member) -> Ended:
+    def _shell(self, line: str, member: Member) -> CommandResult:
         return run(["bash", "-c", line], {**member.environ, "PATH": f"{BIN}:/usr/bin:/bin"})
 
     def _read_keys(self) -> set[str]:

@@ -39,7 +39,7 @@ from neumann.node.lifecycle.rejoin_offline import request_consent_offline
 from neumann.node.status.verdict import verdict
 from neumann.storage.store.manifests import load_newest
 from tests.campaigns.advice.rules import needless_starts
-from tests.campaigns.advice.steps import Step, steps
+from tests.campaigns.advice.steps import Step, parse_remedy
 from tests.sim.disk import SimCrash
 from tests.sim.loop import ProcessDied
 from tests.sim.machine import SHARED_ROOT, Machine
@@ -453,7 +453,7 @@ class DeadEnd:
         counts. With `is_late`, others may have changed the facts, so a refusal is correct and not recorded.
         """
         has_succeeded = True
-        for step in steps(line, machine.name, self._condition_holds):
+        for step in parse_remedy(line, machine.name, self._condition_holds):
             if is_late:
                 await asyncio.sleep(self.random.uniform(0.0, 2.0))
 
@@ -466,7 +466,7 @@ class DeadEnd:
                     continue
 
                 alternative = _remedy_after_refusal(step.words, error)
-                if not is_retry and any(steps(alternative, name, self._condition_holds)):
+                if not is_retry and any(parse_remedy(alternative, name, self._condition_holds)):
                     has_succeeded = await self._run_remedy(
                         alternative, target, is_late=is_late, is_retry=True
                     )

@@ -34,7 +34,7 @@ class Step(NamedTuple):
     words: str = ""
 
 
-def steps(line: str, here: str, holds: Callable[[str], bool]) -> Iterator[Step]:
+def parse_remedy(line: str, here: str, holds: Callable[[str], bool]) -> Iterator[Step]:
     """Yield the steps of a line that the node `here` has printed.
 
     `holds` evaluates a condition when it is reached. If it is false, all steps up to the next condition are

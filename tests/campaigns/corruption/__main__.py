@@ -21,7 +21,7 @@ from random import Random
 
 import pytest
 
-from tests.campaigns.corruption.directory import ROOT, files, load, make
+from tests.campaigns.corruption.directory import ROOT, files, load, write_stopped_node
 from tests.campaigns.corruption.every import KINDS, OPENS_MAX, Case, every_flip, every_length
 from tests.campaigns.corruption.judge import Tally
 from tests.support.cli import run_admin
@@ -62,7 +62,7 @@ def is_named(data_dir: Path, path: Path, patch: pytest.MonkeyPatch) -> bool:
 
 def try_random_flips(root: Path, flips: int, seed: int, budget_s: float) -> int:
     """Try random changes on a real disk below `root`, one at a time. Returns the exit code."""
-    asyncio.run(make(root))
+    asyncio.run(write_stopped_node(root))
     data_dir = root / "n1"
     paths = [data_dir / os.path.relpath(path, ROOT) for path in files(load(root), ROOT)]
     sizes = {path: path.stat().st_size for path in paths}
@@ -96,7 +96,7 @@ def try_random_flips(root: Path, flips: int, seed: int, budget_s: float) -> int:
 def try_every_byte(root: Path, budget_s: float) -> int:
     """Try each byte and each length of each kind of file, until the budget ends. Returns the exit code."""
     logging.getLogger("neumann").setLevel(logging.ERROR)  # Each start would log its repairs.
-    config = asyncio.run(make(root))
+    config = asyncio.run(write_stopped_node(root))
     case = Case.of(load(root), load(root, keep_links=False), config)
     tally = Tally()
     deadline_s = time.monotonic() + budget_s

@@ -1,9 +1,9 @@
 """Creates the files that the corruption tests work on: a stopped node's data directory and its WAL archive.
 
-`make` lets a real node write them, and `load` copies them to a simulated disk. The directory has a file of
-each kind: sealed segments, an open one with entries after the newest manifest, two manifests with their table
-files, published snapshots, the vote, the sync mark, an identity, and the record that a restore leaves. The
-archive has segments and a timeline's history.
+`write_stopped_node` lets a real node write them, and `load` copies them to a simulated disk. The directory
+has a file of each kind: sealed segments, an open one with entries after the newest manifest, two manifests
+with their table files, published snapshots, the vote, the sync mark, an identity, and the record that a
+restore leaves. The archive has segments and a timeline's history.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ SEGMENT_BYTES = 4096
 _NOT_VERIFIED = (names.LOCK, "asked", names.LATEST)
 
 
-async def make(root: Path) -> Config:
+async def write_stopped_node(root: Path) -> Config:
     """Run a node in root/n1 with an archive in root/archive, and stop it; returns its configuration."""
     archive = root / "archive"
     archive.mkdir(parents=True)
@@ -54,7 +54,7 @@ async def make(root: Path) -> Config:
 
 
 def load(root: Path, *, keep_links: bool = True) -> SimDisk:
-    """Copy the result of `make` to ROOT and ARCHIVE on a simulated disk.
+    """Copy the result of `write_stopped_node` to ROOT and ARCHIVE on a simulated disk.
 
     Without `keep_links`, each hard link becomes a file of its own, as with `cp -r`.
     """

@@ -21,7 +21,7 @@ from neumann.env.files import read_file
 from neumann.format.names import Paths
 from neumann.node.replica.opening import open_replica
 from tests.campaigns.corruption import judge
-from tests.campaigns.corruption.directory import ROOT, files, kinds, load, make
+from tests.campaigns.corruption.directory import ROOT, files, kinds, load, write_stopped_node
 from tests.campaigns.corruption.every import KINDS, OPENS_MAX, Case, every_flip, every_length
 from tests.campaigns.corruption.judge import Served, Tally
 
@@ -32,7 +32,7 @@ pytestmark = pytest.mark.integration
 def case(tmp_path_factory: pytest.TempPathFactory) -> Case:
     """A real node's intact directory and archive, in memory, and what it serves. No test changes them."""
     root = tmp_path_factory.mktemp("stopped")
-    config: Config = asyncio.run(make(root))
+    config: Config = asyncio.run(write_stopped_node(root))
     return Case.of(load(root), load(root, keep_links=False), config)
 
 

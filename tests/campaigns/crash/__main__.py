@@ -14,7 +14,7 @@ import time
 from collections import Counter
 
 from tests.campaigns.crash.enumerate import Bounds, Tally, check_crashes
-from tests.campaigns.crash.full import is_in_place, points, run_into
+from tests.campaigns.crash.full import is_in_place, points, run_with_full_disk
 from tests.campaigns.crash.runs import ALL_RUNS, RUNS, witness
 from tests.support.environment import isolate
 
@@ -76,7 +76,7 @@ def try_full_disks(name: str, every: int, seed: int) -> bool:
     chosen = [*points(name, seed), *points(name, seed, in_place=True)][::every]
     for point in chosen:
         try:
-            outcomes.update(run_into(name, point, seed).outcomes.keys())
+            outcomes.update(run_with_full_disk(name, point, seed).outcomes.keys())
         except Exception as error:
             print(f"{name}: FAILED {'; '.join(error.__notes__)}: {error!r}")
             return False

@@ -1,7 +1,7 @@
 """Repeats a simulated run (runs.py) with a full disk at each change for which the node needs disk space.
 
-The run first happens without faults, so that `points` can list these changes. `run_into` then repeats it with
-ENOSPC at one point: for that change only, or for a while for all changes that need space.
+The run first happens without faults, so that `points` can list these changes. `run_with_full_disk` then
+repeats it with ENOSPC at one point: for that change only, or for a while for all changes that need space.
 
 No acknowledged write may be lost, and clients may get only neumann's own errors. The node must stay up, and
 resume automatically when there is space again. A write in place needs no space on most file systems. If it
@@ -18,7 +18,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from neumann.errors import DiskFull, NeumannError, OutcomeUnknown, StorageFailed, Unavailable
-from tests.campaigns.crash.runs import make, play_run, witness
+from tests.campaigns.crash.runs import new_world, play_run, witness
 from tests.campaigns.crash.witness import LIMIT_S, Witness
 from tests.sim.checkers.violation import Violation, require
 from tests.sim.inode import Write
@@ -72,7 +72,7 @@ class FullDisk(Witness):
         self.point: Point | None = None
         self.failed_change: Change | None = None
         self._full_since_s = 0.0
-        self.watched.disk.has_no_room = self._is_full
+        self.watched.disk.fails_with_enospc = self._is_full
 
     def _is_full(self, change: Change) -> bool:
         """Return whether this change fails. The simulated disk calls this before the change."""
@@ -192,9 +192,11 @@ def points(name: str, seed: int = 1, *, in_place: bool = False) -> Iterator[Poin
             yield Point(number, change, lasts=True)
 
 
-def run_into(name: str, point: Point, seed: int = 1, *, no_space_errno: int = errno.ENOSPC) -> FullDisk:
+def run_with_full_disk(
+    name: str, point: Point, seed: int = 1, *, no_space_errno: int = errno.ENOSPC
+) -> FullDisk:
     """Repeat the run with a full disk at `point`. Raises Violation, with the point as a note."""
-    world = make(FullDisk, name, seed)
+    world = new_world(FullDisk, name, seed)
     world.point = point
     world.watched.disk.no_space_errno = no_space_errno
 

@@ -193,10 +193,10 @@ W = TypeVar("W", bound=Witness)
 
 def witness(name: str, seed: int = 1) -> Witness:
     """Play the run `name` without further faults, and return its recording."""
-    return play_run(name, make(Witness, name, seed))
+    return play_run(name, new_world(Witness, name, seed))
 
 
-def make(kind: type[W], name: str, seed: int) -> W:
+def new_world(kind: type[W], name: str, seed: int) -> W:
     """Return a cluster of the class `kind` for the run `name`, not yet started."""
     run = ALL_RUNS[name]
     return kind(f"crash/{name}/{seed}", run.node_count, run.watched)

@@ -1,15 +1,15 @@
 """Wherever its disk fills up, a simulated node loses nothing, stays up, and resumes automatically.
 
-A "point" is one disk change of a scenario in `RUNS`. `run_into` (full.py) repeats the scenario with ENOSPC at
-that point, and raises Violation if the node misbehaves. The integration tier tries a sample; the release tier
-and `scripts/campaign crashes --full` try all points.
+A "point" is one disk change of a scenario in `RUNS`. `run_with_full_disk` (full.py) repeats the scenario with
+ENOSPC at that point, and raises Violation if the node misbehaves. The integration tier tries a sample; the
+release tier and `scripts/campaign crashes --full` try all points.
 """
 
 from __future__ import annotations
 
 import pytest
 
-from tests.campaigns.crash.full import points, run_into
+from tests.campaigns.crash.full import points, run_with_full_disk
 from tests.campaigns.crash.runs import RUNS
 from tests.sim.checkers.violation import Violation
 
@@ -25,7 +25,7 @@ def test_a_slice_of_the_points(run_name: str) -> None:
     assert len(chosen) >= 5, "the sample has become too small"
 
     for point in chosen:
-        run_into(run_name, point)
+        run_with_full_disk(run_name, point)
 
 
 @pytest.mark.release
@@ -33,7 +33,7 @@ def test_a_slice_of_the_points(run_name: str) -> None:
 @pytest.mark.parametrize("run_name", RUNS)
 def test_every_point(run_name: str) -> None:
     for point in points(run_name):
-        run_into(run_name, point)
+        run_with_full_disk(run_name, point)
 
 
 @pytest.mark.release
@@ -45,7 +45,7 @@ def test_every_write_in_place(run_name: str) -> None:
     assert overwrites, "the run has no write in place"
 
     for point in overwrites:
-        run_into(run_name, point)
+        run_with_full_disk(run_name, point)
 
 
 def test_a_run_that_misses_its_point_fails() -> None:
@@ -56,4 +56,4 @@ def test_a_run_that_misses_its_point_fails() -> None:
 
     for missed in (never_reached, on_another_path):
         with pytest.raises(Violation, match="not there"):
-            run_into("alone", missed)
+            run_with_full_disk("alone", missed)

@@ -229,7 +229,7 @@ class Witness(World):
 
     def isolate(self, name: str, *, cut: bool) -> None:
         """Cut one machine off from the others, or connect it again."""
-        set_link = self.network.cut if cut else self.network.mend
+        set_link = self.network.cut if cut else self.network.restore_link
         for other in self.machines:
             if other.name != name:
                 set_link(name, other.name)

@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from tests.campaigns.history.linear import Illegal, check_key
+from tests.campaigns.history.linear import NotLinearizable, check_key
 from tests.campaigns.history.record import DELETE, GET, Operation, Outcome
 
 
@@ -55,7 +55,7 @@ def judge(operations: Sequence[Operation]) -> Verdict:
         verdict.lost += lost(key_operations)
         try:
             check_key(key_operations)
-        except Illegal as error:
+        except NotLinearizable as error:
             verdict.non_linearizable[key] = str(error)
     return verdict
 

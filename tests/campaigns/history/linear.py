@@ -29,12 +29,12 @@ _State = tuple[int, int, int, _Row]  # (placed, pending, next_entry, row), as de
 _STEPS_MAX = 2_000_000
 
 
-class Illegal(Exception):
+class NotLinearizable(Exception):
     """The operations have no legal order. The message says which of them does not fit."""
 
 
 def check_key(operations: Iterable[Operation]) -> None:
-    """Raise Illegal unless these operations, all of one key, are linearizable."""
+    """Raise NotLinearizable unless these operations, all of one key, are linearizable."""
     not_refused = [op for op in operations if op.outcome is not Outcome.REFUSED]
     gets = [op for op in not_refused if op.kind == GET and op.outcome is Outcome.OK]
     revision_read = _revisions_read(operations, gets)
@@ -52,7 +52,7 @@ def check_key(operations: Iterable[Operation]) -> None:
     ordered = sorted((op.revision or revision_read[op.value], op.id, op) for op in entries)
     for (revision, _, op), (next_revision, _, next_op) in pairwise(ordered):
         if revision == next_revision:
-            raise Illegal(f"two operations at revision {revision}: {op}; {next_op}")
+            raise NotLinearizable(f"two operations at revision {revision}: {op}; {next_op}")
 
     _Search([(revision, op) for revision, _, op in ordered], gets, unseen).run()
 
@@ -60,21 +60,26 @@ def check_key(operations: Iterable[Operation]) -> None:
 def _revisions_read(operations: Iterable[Operation], gets: Sequence[Operation]) -> dict[str, int]:
     """Return the revision at which each value was read.
 
-    Raises Illegal if a value does not come from a write that may have taken effect, or has two revisions.
+    Raises NotLinearizable if a value does not come from a write that may have taken effect, or has two
+    revisions.
     """
     writers = {op.value: op for op in operations if op.kind in (PUT, INSERT, REPLACE)}
     revisions: dict[str, int] = {}
     for get in gets:
         if not get.value:
             if get.revision:
-                raise Illegal(f"a revision without a value: {get}")
+                raise NotLinearizable(f"a revision without a value: {get}")
             continue
         writer = writers.get(get.value)
         if writer is None or writer.outcome in (Outcome.REFUSED, Outcome.CONDITION):
-            raise Illegal(f"phantom: nobody's write, or one that was not done, was read: {get}; {writer}")
+            raise NotLinearizable(
+                f"phantom: nobody's write, or one that was not done, was read: {get}; {writer}"
+            )
         expected = revisions.setdefault(get.value, writer.revision or get.revision)
         if expected != get.revision:
-            raise Illegal(f"one write at the revisions {expected} and {get.revision}: {get}; {writer}")
+            raise NotLinearizable(
+                f"one write at the revisions {expected} and {get.revision}: {get}; {writer}"
+            )
     return revisions
 
 
@@ -103,7 +108,7 @@ class _Search:
         self._unseen = sorted(unseen, key=_invoked_ns)
 
     def run(self) -> None:
-        """Raise Illegal unless every answered operation can be placed."""
+        """Raise NotLinearizable unless every answered operation can be placed."""
         stack: list[_State] = [(0, 0, 0, _ABSENT)]
         visited = set(stack)
         furthest = -1, _ABSENT, 0  # the arguments of `_dead_end` for the state that got furthest
@@ -121,7 +126,7 @@ class _Search:
                 if state not in visited:
                     visited.add(state)
                     stack.append(state)
-        raise Illegal(f"not decided within {_STEPS_MAX} steps: {self._dead_end(*furthest)}")
+        raise NotLinearizable(f"not decided within {_STEPS_MAX} steps: {self._dead_end(*furthest)}")
 
     def _place_gets(self, placed: int, pending: int, row: _Row) -> tuple[int, int]:
         """Place all gets that returned this row and may come now. Returns the new `placed` and `pending`."""
@@ -163,13 +168,15 @@ class _Search:
                 states.append((placed | self._bit[op.id], pending, next_entry + 1, next_row))
         return states
 
-    def _dead_end(self, pending: int, row: _Row, placed: int) -> Illegal:
+    def _dead_end(self, pending: int, row: _Row, placed: int) -> NotLinearizable:
         """Return the error that names the operation which could not be placed."""
         op = self._by_end[pending]
         value, revision = row
         row_text = f"{value!r} at {revision}" if revision else "absent"
         left = sum(not placed & self._bit[other.id] for other in self._by_end)
-        return Illegal(f"no place for {op}: at best the row is {row_text} then ({left} operations are left)")
+        return NotLinearizable(
+            f"no place for {op}: at best the row is {row_text} then ({left} operations are left)"
+        )
 
 
 def _invoked_ns(op: Operation) -> int:

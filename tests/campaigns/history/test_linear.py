@@ -4,9 +4,9 @@ A history lists the clients' operations (record.py). A revision is the log index
 the times of a request and its response, and a get of "" at revision 0 found no row. A write is "unknown" if
 it got no response, and "unseen" if its value was never read either.
 
-`check_key` raises Illegal unless one key's operations are linearizable. `lost` lists the acknowledged writes
-that the last get contradicts, `disorder` the revisions that contradict a single log, and `judge` runs all
-three.
+`check_key` raises NotLinearizable unless one key's operations are linearizable. `lost` lists the acknowledged
+writes that the last get contradicts, `disorder` the revisions that contradict a single log, and `judge` runs
+all three.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from random import Random
 import pytest
 
 from tests.campaigns.history.judge import disorder, judge, lost
-from tests.campaigns.history.linear import Illegal, check_key
+from tests.campaigns.history.linear import NotLinearizable, check_key
 from tests.campaigns.history.making import HistoryBuilder, correct_history, search_naively
 from tests.campaigns.history.record import DELETE, GET, INSERT, NEVER_NS, PUT, REPLACE, Operation, Outcome
 
@@ -27,7 +27,7 @@ pytestmark = pytest.mark.integration
 def is_legal(operations: list[Operation]) -> bool:
     try:
         check_key(operations)
-    except Illegal:
+    except NotLinearizable:
         return False
     return True
 
@@ -57,7 +57,7 @@ def test_a_stale_read_is_illegal() -> None:
     history.put("b", revision=2, during=(20, 30))
     history.get("a", revision=1, during=(40, 50))
 
-    with pytest.raises(Illegal, match="no place for 3"):  # the third operation
+    with pytest.raises(NotLinearizable, match="no place for 3"):  # the third operation
         check_key(history.operations)
 
 
@@ -121,7 +121,7 @@ def test_a_read_of_a_value_that_was_never_written_is_illegal() -> None:
     history.put("a", revision=1, during=(0, 10))
     history.get("z", revision=2, during=(40, 50))
 
-    with pytest.raises(Illegal, match="phantom"):
+    with pytest.raises(NotLinearizable, match="phantom"):
         check_key(history.operations)
 
 
@@ -132,7 +132,7 @@ def test_a_refused_write_is_not_read(outcome: Outcome) -> None:
     history.add(INSERT, "a", revision=revision, during=(0, 10), outcome=outcome)
     history.get("a", revision=1, during=(40, 50))
 
-    with pytest.raises(Illegal, match="phantom"):
+    with pytest.raises(NotLinearizable, match="phantom"):
         check_key(history.operations)
 
 
@@ -144,7 +144,7 @@ def test_a_write_applied_twice() -> None:
     history.put("b", revision=2, during=(30, 40))
     last_get = history.get("a", revision=3, during=(50, 60))
 
-    with pytest.raises(Illegal, match="one write at the revisions 1 and 3"):
+    with pytest.raises(NotLinearizable, match="one write at the revisions 1 and 3"):
         check_key(history.operations)
 
     last_get.revision = 1

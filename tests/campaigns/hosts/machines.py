@@ -16,7 +16,7 @@ from pathlib import Path
 from tests.campaigns.hosts import cache
 from tests.campaigns.hosts.containment import CGROUPS, in_cgroup, remove_cgroup
 from tests.campaigns.hosts.network import ADDRESSES, WORKSTATION
-from tests.support.cluster import Ended, must, run
+from tests.support.cluster import CommandResult, must, run
 from tests.support.polling import wait_until
 
 WORK = Path("/run/hosts")
@@ -65,7 +65,7 @@ class Machines:
         (WORK / "bin/ssh").write_text(f'#!/bin/sh\nexec {" ".join(SSH)} "$@"\n')
         (WORK / "bin/ssh").chmod(0o755)
 
-    def attempt(self, host: str, script: str) -> Ended:
+    def attempt(self, host: str, script: str) -> CommandResult:
         """Run a bash script up to its first failing command, and return its exit code and output.
 
         It runs as root, in the home directory.

@@ -15,7 +15,7 @@ from tests.campaigns.hosts.network import NODES
 from tests.campaigns.hosts.site import Site
 from tests.support.pages import DOCS, blocks
 from tests.support.polling import wait_until
-from tests.support.site import Typed, dialogue
+from tests.support.site import PageCommand, dialogue
 
 RUNBOOK = DOCS / "runbook.md"
 BACKUP = DOCS / "guides/backup-and-restore.md"
@@ -46,7 +46,7 @@ def inline(page: Path, start: str) -> str:
     return " ".join(match[1].split())
 
 
-def commands(page: Path, section: str) -> list[Typed]:
+def commands(page: Path, section: str) -> list[PageCommand]:
     """Return the section's console commands, each with the machines of its prompt and the output shown."""
     consoles = [code for code in blocks(page) if (code.section, code.language) == (section, "console")]
     assert consoles, f"{page.name} has no commands in {section!r}"

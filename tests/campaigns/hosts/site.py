@@ -27,7 +27,7 @@ from tests.campaigns.hosts.network import (
     WORKSTATION,
     WORKSTATION_ADDRESS,
 )
-from tests.support.cluster import BIN, Ended
+from tests.support.cluster import BIN, CommandResult
 from tests.support.releases import ROOT
 
 CONFIG = "/etc/neumann/config.toml"
@@ -89,7 +89,7 @@ class Site(Machines):
         shutil.copytree((ROOT if name == "new" else cache.RELEASES / name) / "deploy", HOME / "deploy")
         self.set(neumann_wheel=str(cache.wheel(name)))
 
-    def attempt_play(self, *arguments: str) -> Ended:
+    def attempt_play(self, *arguments: str) -> CommandResult:
         """Run the playbook, and return its exit code and output."""
         return self.attempt(
             WORKSTATION, shlex.join(["ansible-playbook", "deploy/ansible/site.yml", *arguments])

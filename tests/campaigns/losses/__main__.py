@@ -41,10 +41,10 @@ def main() -> int:
         written = sum(loss.acknowledged for loss in losses)
         lost = sum(loss.lost for loss in losses)
         lost_s = max(loss.lost_s - loss.leaderless_s for loss in losses)
-        back_s = max(loss.back_s for loss in losses)
+        recovery_s = max(loss.recovery_s for loss in losses)
         print(
             f"{kind}, {event}: {len(losses)} losses; {lost} of {written} acknowledged writes lost, those of "
-            f"the last {lost_s:.2f} s at most; served again after {back_s:.1f} s at most"
+            f"the last {lost_s:.2f} s at most; served again after {recovery_s:.1f} s at most"
         )
         limit_s = STEADY_S_MAX if event == "steady" else DISTURBED_S_MAX
         if lost_s > limit_s:

@@ -37,7 +37,7 @@ class Link:
         self._flowing = Counter()  # by (work, direction): the transfers that are making progress
         self._transfers = None  # the list that `record` is filling
 
-    def lane_s(self, random):
+    def io_duration_s(self, random):
         """Draw the duration of one piece of work. A simulated I/O thread calls this on its `pace`."""
         return HANG_S if self.is_hanging else random.uniform(0.001, self.latency_s)
 

@@ -25,7 +25,7 @@ from tests.procedures.drill.stage import Stage
 from tests.support import bucket, programs, remotes
 from tests.support.environment import isolate
 from tests.support.releases import RELEASED, ROOT, check_out
-from tests.support.standard_tools import PAGE, ByHand
+from tests.support.standard_tools import PAGE, StandardToolsSite
 
 TOOLS = ("aws", "curl", "jq", "rsync", "scp", "ssh")
 
@@ -43,7 +43,7 @@ def run(root: Path, seed: int, calendar: Calendar, release: str | None = None) -
     source = check_out(root / "release", release).directory if release else ROOT
     clocks = Clocks(root / "clocks", machines)
     settings = tomllib.loads(lines.CONFIGURATION.replace("/mnt/backup", str(repository)))
-    site = ByHand(machines, PAGE, settings)
+    site = StandardToolsSite(machines, PAGE, settings)
 
     with contextlib.ExitStack() as stack:
         host = stack.enter_context(remotes.ssh_host(root / "sshd"))

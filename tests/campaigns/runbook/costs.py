@@ -9,13 +9,13 @@ import json
 
 from tests.campaigns.runbook import lines
 from tests.procedures.drill.stage import DrillFailed
-from tests.support.standard_tools import ByHand
+from tests.support.standard_tools import StandardToolsSite
 
 # The copies of the rows in eight daily snapshots, the hourly ones within their budget, and the newest three
 COPIES_MAX = 15
 
 
-def check_copy(site: ByHand, row_bytes: int) -> str:
+def check_copy(site: StandardToolsSite, row_bytes: int) -> str:
     """Check that the first rsync has not copied all rows once for each hourly snapshot."""
     copied_bytes = sum(path.lstat().st_size for path in site.repository.glob("snapshots/*-*/*"))
     measured = f"rsync has copied {copied_bytes / 1e6:.0f} MB, {copied_bytes / row_bytes:.1f} times the rows"
@@ -24,7 +24,7 @@ def check_copy(site: ByHand, row_bytes: int) -> str:
     return measured
 
 
-def check_replay(site: ByHand, machine: str, next_write_index: int) -> str:
+def check_replay(site: StandardToolsSite, machine: str, next_write_index: int) -> str:
     """Check that wal-replay would start at the last copied snapshot before its target.
 
     `next_write_index` is the log index of the first write after the target.

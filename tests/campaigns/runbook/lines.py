@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tests.support.site import Site, Typed
+from tests.support.site import PageCommand, Site
 
 # These texts occur in the commands below. The scenario replaces them by its own times and dates.
 TARGET_TIME = "2024-01-15T10:30:00Z"
@@ -139,7 +139,9 @@ def corrected(text: str) -> list[str]:
 def run(site: Site, text: str, machines: tuple[str, ...]) -> str:
     """Run these lines on each of the machines, and return their output. Each must succeed."""
     any_output = "...\n"
-    return "".join(site.type(Typed(machines, f"{command}\n", any_output), 0) for command in corrected(text))
+    return "".join(
+        site.type(PageCommand(machines, f"{command}\n", any_output), 0) for command in corrected(text)
+    )
 
 
 def deviations() -> list[str]:

@@ -19,7 +19,7 @@ import neumann.sync
 from tests.campaigns.runbook import costs, lines
 from tests.campaigns.runbook.clocks import Clocks
 from tests.procedures.drill.stage import DrillFailed, wait_until
-from tests.support.standard_tools import ByHand
+from tests.support.standard_tools import StandardToolsSite
 
 _BATCHES = 3
 _BATCH_ROWS = 10_000
@@ -30,7 +30,9 @@ _ROWS = _BATCHES * _BATCH_ROWS
 class QuietWeek:
     """Runs on the site's spare machine, and leaves the backup host empty afterwards."""
 
-    def __init__(self, site: ByHand, clocks: Clocks, random: Random, say: Callable[[str], None]) -> None:
+    def __init__(
+        self, site: StandardToolsSite, clocks: Clocks, random: Random, say: Callable[[str], None]
+    ) -> None:
         self._site = site
         self._clocks = clocks
         self._random = random

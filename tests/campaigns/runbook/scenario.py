@@ -23,7 +23,7 @@ from tests.procedures.drill.record import State
 from tests.procedures.drill.stage import DrillFailed, Row, Stage, wait_until
 from tests.support.cluster import Cluster, Member
 from tests.support.site import BACKUP, NEW_NODES, NODES
-from tests.support.standard_tools import ByHand
+from tests.support.standard_tools import StandardToolsSite
 
 _LAST_DAY = 40
 _OLDEST_TARGET_DAY = 12  # The log is kept for 30 days.
@@ -61,7 +61,7 @@ class Scenario:
     restore.
     """
 
-    def __init__(self, site: ByHand, stage: Stage, clocks: Clocks, seed: int) -> None:
+    def __init__(self, site: StandardToolsSite, stage: Stage, clocks: Clocks, seed: int) -> None:
         self.problems: dict[str, str] = {}
         self._site = site
         self._stage = stage

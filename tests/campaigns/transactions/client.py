@@ -40,7 +40,7 @@ class SimClient(Client):
         self.world = world
         self.name = name
         self.random = world.random(name)
-        self.net = world.network.door(None, name)
+        self.net = world.network.endpoint(None, name)
 
         # Give the transport the simulation's randomness and clocks, and connections on its network.
         self.transport.context.entropy = SimEntropy(self.random)

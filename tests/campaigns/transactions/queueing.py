@@ -83,7 +83,7 @@ class Queueing:
             await asyncio.sleep(1.5 * _LEASE_S)
         finally:
             for cut in cuts:
-                self._world.network.mend(*cut)
+                self._world.network.restore_link(*cut)
 
     def is_drained(self) -> bool:
         return not any(

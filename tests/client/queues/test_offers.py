@@ -67,9 +67,8 @@ async def test_separate_workers_do_not_collide(connect):
     taken = await asyncio.gather(*(drain(db.queue("q")) for db in stores))
 
     assert sorted(value for values in taken for value in values) == list(range(160))
-    assert (
-        await stores[0].index() - index_before <= 2 * 160 + 5
-    )  # a claim and a completion each, and a few markers
+    # a claim and a completion each, and a few markers
+    assert await stores[0].index() - index_before <= 2 * 160 + 5
 
 
 async def test_the_idle_workers_of_an_event_loop_need_one_watcher(node, connect):

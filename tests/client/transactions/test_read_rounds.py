@@ -77,9 +77,8 @@ def test_ten_gets_take_one_quorum_round(ending, is_follower):
 
         with suppress(LookupError):
             await db.transact(read)
-        assert rounds() - rounds_before == (
-            1 if ending == "commit" else 2
-        )  # A commit needs no other validation.
+        # A commit needs no other validation.
+        assert rounds() - rounds_before == (1 if ending == "commit" else 2)
 
     simulate(script)
 

@@ -4,8 +4,9 @@ A "storage" is a node's data directory, which has its own `storage_id`. A node t
 is the "successor" of its old storage. Once it has caught up, the leader replaces the old storage in two
 entries: the first makes the successor a learner, and the second a voter.
 
-`cluster` runs three real nodes in this process, each as a `Running` with its `node`. `rounds(replica)` waits
-until the leader has checked several times whether a membership change is due.
+`cluster` runs three real nodes in this process, each as a `Running` with its `node`.
+`wait_for_duty_rounds(replica)` waits until the leader has checked several times whether a membership change
+is due.
 """
 
 from __future__ import annotations
@@ -42,9 +43,9 @@ from tests.support.nodes import (
     keys_of,
     leads,
     one_node,
-    rounds,
     start,
     suspend_election_timeouts,
+    wait_for_duty_rounds,
     write_rows,
 )
 from tests.support.polling import until
@@ -300,7 +301,7 @@ async def test_a_disk_that_returns_before_its_successor_has_caught_up_stays_the_
         successor = await start(config)
         await until(lambda: successor.node.replica is not None, "it has joined")
         await until(lambda: config.node.id in _replica_of(leader).peers.successors, "it is served")
-        await rounds(_replica_of(leader))
+        await wait_for_duty_rounds(_replica_of(leader))
         entry = _replica_of(leader).raft.configuration.member(config.node.id)
         assert entry is not None, "it has not caught up"
         assert (entry.storage_id, entry.role) == (old_storage_id, "voter"), "it has not caught up"
@@ -317,7 +318,7 @@ async def test_a_disk_that_returns_before_its_successor_has_caught_up_stays_the_
             lambda: config.node.id not in _replica_of(leader).peers.successors, "no successor any more"
         )
         del membership._caught_up  # Any earlier, the successor's last report would count as caught up.
-        await rounds(_replica_of(leader))
+        await wait_for_duty_rounds(_replica_of(leader))
         assert _has_role(returned, running)
 
 

@@ -3,8 +3,8 @@
 One of the two timelines must then be fenced ("end"): the old one if it was inactive during the restore, and
 otherwise the restored one. The tests run in a simulated cluster, in which n1 is restored.
 
-`steps(remedy, node, holds)` parses a printed remedy into `Step`s, where `holds` evaluates its conditions. The
-step "type" runs a `neumann-admin` command.
+`parse_remedy(remedy, node, holds)` parses a printed remedy into `Step`s, where `holds` evaluates its
+conditions. The step "type" runs a `neumann-admin` command.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from neumann.format.ids import Timeline
 from neumann.node.discovery import fencing
 from neumann.node.lifecycle.rejoin_offline import request_consent_offline
 from neumann.node.replica.replica import Replica
-from tests.campaigns.advice.steps import Step, steps
+from tests.campaigns.advice.steps import Step, parse_remedy
 from tests.node.discovery.restores import (
     has_ended,
     simulate,
@@ -110,7 +110,7 @@ def test_nodes_fenced_over_a_one_way_link_name_the_address_that_rejoin_needs() -
     """Bug: they advised only `rejoin`, and its refusal advised a restore."""
 
     def first_step(remedy: str) -> Step:
-        return next(steps(remedy, "here", lambda condition: condition == "to accept it"))
+        return next(parse_remedy(remedy, "here", lambda condition: condition == "to accept it"))
 
     async def script(world: World) -> None:
         n1, n2, n3 = world.machines
@@ -221,7 +221,7 @@ def test_the_printed_step_ends_the_wait(monkeypatch: pytest.MonkeyPatch) -> None
         assert not serves
         assert "active" not in reason
         assert "rejoin" not in remedy
-        assert list(steps(remedy, "n1", lambda _: True)) == [Step("stop", ("n2", "n3"))]
+        assert list(parse_remedy(remedy, "n1", lambda _: True)) == [Step("stop", ("n2", "n3"))]
 
         for machine in old:
             world.crash(machine)

@@ -3,8 +3,8 @@
 The old timeline is fenced ("has ended") if it was inactive during the restore, and otherwise the restored one
 is. `start_new_timeline` stands in for the restore. The nodes n1, n2 and n3 run in this process.
 
-`node.serving()` returns (whether the node serves, the reason if it does not, the remedy). `steps` parses a
-remedy into `Step`s, of which "type" runs a `neumann-admin` command.
+`node.serving()` returns (whether the node serves, the reason if it does not, the remedy). `parse_remedy`
+parses a remedy into `Step`s, of which "type" runs a `neumann-admin` command.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from neumann.node.discovery.split_brain import TimelineGuard
 from neumann.node.lifecycle import peer_watch
 from neumann.node.replica.replica import Replica
 from neumann.runtime import real_env
-from tests.campaigns.advice.steps import Step, steps
+from tests.campaigns.advice.steps import Step, parse_remedy
 from tests.support.nodes import (
     Running,
     cluster,
@@ -166,7 +166,7 @@ async def test_where_both_timelines_are_fenced_the_remedy_brings_the_restore_bac
 
     def prints_the_steps(server: Running) -> bool:
         _, _, remedy = server.node.serving()
-        return list(steps(remedy, server.node.config.node.id, lambda _: True)) == expected
+        return list(parse_remedy(remedy, server.node.config.node.id, lambda _: True)) == expected
 
     # The restored timeline ends too, as it could with 0.14.0.
     try:

@@ -3,7 +3,7 @@
 The replica is a node's open state: its log, its tables and its part in Raft. A rejoin moves that state to
 aside/, after writing a journal, and joins again with a new storage id.
 
-Two tests use a simulated single node, `make(Witness, "alone", seed)`, whose `finish_checks` verifies its
+Two tests use a simulated single node, `new_world(Witness, "alone", seed)`, whose `finish_checks` verifies its
 data.
 """
 
@@ -25,7 +25,7 @@ from neumann.format import names, node_files
 from neumann.format.names import Paths
 from neumann.node.replica.opening import open_replica
 from neumann.runtime import real_env
-from tests.campaigns.crash.runs import make
+from tests.campaigns.crash.runs import new_world
 from tests.campaigns.crash.witness import LIMIT_S, Witness
 from tests.sim.machine import Machine
 from tests.sim.record import Change
@@ -117,7 +117,7 @@ def test_a_replica_that_met_a_full_disk_at_its_start_is_opened_again() -> None:
     Bug: if the disk or a quota was full when an opened replica started, it stayed without its clock. It did
     not vote, lead or follow before a restart.
     """
-    world = make(Witness, "alone", seed=3)
+    world = new_world(Witness, "alone", seed=3)
 
     async def script() -> None:
         (machine,) = world.machines
@@ -134,7 +134,7 @@ def test_a_replica_that_met_a_full_disk_at_its_start_is_opened_again() -> None:
         def is_of_debris(change: Change) -> bool:
             return change.path == debris
 
-        machine.disk.has_no_room = is_of_debris
+        machine.disk.fails_with_enospc = is_of_debris
         await world.start(machine)
         assert world.replica(machine) is None
         assert machine.node is not None
@@ -143,7 +143,7 @@ def test_a_replica_that_met_a_full_disk_at_its_start_is_opened_again() -> None:
         # It retries only a few times in ten seconds, and resumes once there is space.
         await asyncio.sleep(10.0)
         assert 3 < _start_number(machine) - starts_before < 10
-        machine.disk.has_no_room = None
+        machine.disk.fails_with_enospc = None
         await world.until(world.is_formed, LIMIT_S, "it leads")
         await world.write(machine, 2)
         await world.settled()
@@ -158,7 +158,7 @@ def test_a_stop_that_can_not_write_its_mark_unlocks_the_directory() -> None:
 
     An embedding program could not open the directory again in the same process.
     """
-    world = make(Witness, "alone", seed=3)
+    world = new_world(Witness, "alone", seed=3)
 
     async def script() -> None:
         (machine,) = world.machines
@@ -167,14 +167,14 @@ def test_a_stop_that_can_not_write_its_mark_unlocks_the_directory() -> None:
         await world.on(machine, lambda node: node.hand_over())  # Archiving the tail writes sync marks too.
         await world.settled()
 
-        machine.disk.has_no_room = lambda change: change.path == machine.paths.sync_mark
+        machine.disk.fails_with_enospc = lambda change: change.path == machine.paths.sync_mark
         assert machine.process is not None
         assert machine.node is not None
         with pytest.raises(StorageFailed, match="sync-mark"):
             await machine.process.call(machine.node.stop())
 
         # The lock is free, and the node can start again.
-        machine.disk.has_no_room = None
+        machine.disk.fails_with_enospc = None
         machine.disk.lock(machine.paths.lock).release()
         machine.exit()
         await world.start(machine)

@@ -29,8 +29,8 @@ from tests.support.nodes import (
     leads,
     one_node,
     refused_for,
-    rounds,
     start,
+    wait_for_duty_rounds,
     write_rows,
 )
 from tests.support.polling import until
@@ -202,7 +202,7 @@ async def test_a_learner_that_gives_up_its_state_is_not_promoted(tmp_path: Path)
         # Although it could be promoted by now, it is not.
         silence_s = SILENT_TIMEOUTS * config.raft.election_timeout_ms / 1000
         await asyncio.sleep(2 * silence_s)
-        await rounds(leading.node.replica)
+        await wait_for_duty_rounds(leading.node.replica)
         assert not is_voter()
         assert learner.node.replica is not None
 

@@ -78,7 +78,7 @@ async def test_wait_protected_lists_the_earlier_logs_concurrently(cluster):
 
     storage.on_request = count
     # Each request takes nearly the same time.
-    cluster.world.link.lane_s = lambda random: random.uniform(0.9, 1) * cluster.world.link.latency_s
+    cluster.world.link.io_duration_s = lambda random: random.uniform(0.9, 1) * cluster.world.link.latency_s
 
     # The look takes at most one listing for each of the six timelines, and they overlap in time.
     assert not (await poll_protected(cluster.world.leader()))["problem"]

@@ -23,7 +23,7 @@ from neumann.storage.store import compaction
 from neumann.storage.store.checkpoint import Checkpointer
 from tests.node.admin.own_removal import begin_own_removal
 from tests.node.protection.simulated import simulated
-from tests.server.secured import run
+from tests.server.secured import run_admin_in_process
 
 pytestmark = pytest.mark.integration
 
@@ -118,7 +118,7 @@ async def test_its_reload_refuses_a_certificate_that_the_voter_would_reject(clus
     leader.set_peers([])
 
     # The new certificate is for another host than the one that the node advertises.
-    run("cert-create", "--dir", str(tmp_path), f"{leader.name}=another-host")
+    run_admin_in_process("cert-create", "--dir", str(tmp_path), f"{leader.name}=another-host")
     security = SecurityConfig(
         tls="require",
         tls_cert_file=f"{tmp_path}/{leader.name}.pem",

@@ -146,7 +146,7 @@ async def test_a_restart_on_a_full_disk_keeps_its_leader_during_an_outage(cluste
     host.crash(loses_power=False)
     host.disk.capacity_bytes = SIZE
     # The open segment has space left, but a new one does not fit.
-    host.disk.has_no_room = lambda change: ".wal" in change.path and not host.disk.exists(change.path)
+    host.disk.fails_with_enospc = lambda change: ".wal" in change.path and not host.disk.exists(change.path)
 
     for _ in range(2):
         await host.boot()

@@ -21,14 +21,14 @@ from tests.support.polling import until
 ROWS = 300
 
 
-async def scrubbed(node: Node) -> dict[str, Any]:
+async def run_scrub(node: Node) -> dict[str, Any]:
     """Run one pass of the scrub over all files, and return its report."""
     node.scrub(begin=True)
     await until(lambda: not node.scrub()["running"], "the scrub has ended")
     return node.scrub()
 
 
-def tables(root: Path, node_id: str) -> list[Path]:
+def table_files(root: Path, node_id: str) -> list[Path]:
     """Return the paths of the table files in a node's store, sorted by name."""
     return sorted(p for p in (root / node_id / "store").iterdir() if names.parse_table(p.name))
 

@@ -18,7 +18,7 @@ from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
 from neumann.format import names
 from neumann.format.segment import SEGMENT_HEADER_BYTES
-from tests.campaigns.crash.runs import make
+from tests.campaigns.crash.runs import new_world
 from tests.campaigns.crash.witness import LIMIT_S, Witness
 from tests.sim.machine import Machine, Rotten
 
@@ -90,7 +90,7 @@ async def until_the_marker_is_inside(world: Witness, writer: Machine, machine: M
 @pytest.mark.parametrize("how", ["flipped", "cut"])
 def test_one_of_three_goes_back_to_the_manifest_before_and_is_supplied(how: str) -> None:
     """Bug: the start was refused, and only a rejoin, which sends all of the node's data again, helped."""
-    world = make(Witness, "member", seed=3)
+    world = new_world(Witness, "member", seed=3)
 
     def is_supplied() -> bool:
         member = world.replica(world.watched)  # The install of a snapshot replaces the replica.
@@ -127,7 +127,7 @@ def test_one_of_three_goes_back_to_the_manifest_before_and_is_supplied(how: str)
         assert restarted.manifest.point.index >= index, "the snapshot is there again"
 
         # From now on the simulation tolerates no corruption, and the node must survive another restart.
-        watched.made_whole()
+        watched.mark_intact()
         await world.stop(watched)
         await world.start(watched)
         await world.settled()
@@ -138,7 +138,7 @@ def test_one_of_three_goes_back_to_the_manifest_before_and_is_supplied(how: str)
 
 
 def test_a_sole_voter_refuses_and_names_the_restore_command() -> None:
-    world = make(Witness, "alone", seed=3)
+    world = new_world(Witness, "alone", seed=3)
 
     async def script() -> None:
         (machine,) = world.machines

@@ -1,7 +1,8 @@
 """Memtables stay bounded in bytes while a flush makes no progress.
 
-A memtable holds the rows that a flush has not yet written to a table file. At BYTES_HOLD_WRITES a leader
-holds back new writes, and APPLY_MARGIN_BYTES above that any node stops applying.
+A memtable holds the rows that a flush has not yet written to a table file. While a flush is pending, a leader
+holds back new writes at BYTES_HOLD_WRITES, or at twice the largest frozen memtable if that is more. At
+APPLY_MARGIN_BYTES above that limit, any node stops applying.
 
 `@simulated` runs a test in a simulated cluster of three, in virtual time. `write(world, tables)` fills one
 memtable of LIVE_BYTES for each letter of `tables`, by default three.

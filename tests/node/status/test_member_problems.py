@@ -1,7 +1,7 @@
 """The leader's verdict (SAFE or DEGRADED) covers the files of every member, not only its own.
 
-`tables` lists a node's table files, `flip` changes a bit in a file, and `scrubbed` runs a node's check of its
-files and returns the result.
+`table_files` lists a node's table files, `flip` changes a bit in a file, and `run_scrub` runs a node's check
+of its files and returns the result.
 """
 
 import asyncio
@@ -9,7 +9,7 @@ import asyncio
 import pytest
 
 from neumann.node.status import verdict as status_verdict
-from tests.node.replica.corrupting import scrubbed, tables
+from tests.node.replica.corrupting import run_scrub, table_files
 from tests.support.bits import flip
 from tests.support.nodes import cluster, leads, write_rows
 from tests.support.polling import until
@@ -65,14 +65,14 @@ async def test_a_stalled_flush_and_unrepaired_corruption_of_a_follower(tmp_path,
         await until_verdict(running, "SAFE")
 
         # The same table is corrupt on all nodes, so the follower cannot repair its copy.
-        paths = [path for member in running for path in tables(tmp_path, member.node.config.node.id)]
+        paths = [path for member in running for path in table_files(tmp_path, member.node.config.node.id)]
         for path in paths:
             flip(path, 100)
-        assert (await scrubbed(follower))["unrepaired"]
-        await until_verdict(running, "DEGRADED", "corruption", str(tables(tmp_path, follower_id)[0]))
+        assert (await run_scrub(follower))["unrepaired"]
+        await until_verdict(running, "DEGRADED", "corruption", str(table_files(tmp_path, follower_id)[0]))
 
         # Flipping the bits back repairs it.
         for path in paths:
             flip(path, 100)
-        await scrubbed(follower)
+        await run_scrub(follower)
         await until_verdict(running, "SAFE")

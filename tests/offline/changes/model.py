@@ -210,6 +210,7 @@ class World:
         steps = plain_command[-1]
         if len(steps) == 1:
             [(code, table, key, condition, value)] = steps
+            # The zeros stand for the session and serial.
             plain_command = (
                 code,
                 table,
@@ -218,5 +219,5 @@ class World:
                 0,
                 0,
                 value,
-            )  # The zeros stand for the session and serial.
+            )
         return plain_command, effects if conditions_hold else {}

@@ -1,14 +1,14 @@
 """`diff` and `history` read an encrypted repository on each backend.
 
 The fixture `location` is an empty repository on each backend in turn. `Cluster` writes a log and a backup
-without a node, and `admin` runs `neumann-admin`.
+without a node, and `run_admin_process` runs `neumann-admin`.
 """
 
 import pytest
 
 import neumann
 from neumann.env.disk import RealDisk
-from tests.embedded.driving import admin
+from tests.embedded.driving import run_admin_process
 from tests.support.histories import Cluster
 
 pytestmark = pytest.mark.integration
@@ -23,7 +23,7 @@ def test_an_encrypted_repository(location, tmp_path):
     cluster.seal()
 
     # Copy them to an encrypted repository.
-    assert admin("key-create", tmp_path / "key").code == 0
+    assert run_admin_process("key-create", tmp_path / "key").code == 0
     repo = neumann.Repository(location, encryption_key_file=tmp_path / "key")
     assert not neumann.Repository(source).copy_to(repo).problems
 

@@ -2,7 +2,7 @@
 
 A bound (`since` or `until`) is an index, a time, a restore point, a backup or "latest". `Cluster` writes the
 repository without a node: `put` writes a row, `seal(name)` archives the log with a restore point, and
-`snapshot` takes a backup. `admin` runs `neumann-admin`.
+`snapshot` takes a backup. `run_admin_process` runs `neumann-admin`.
 """
 
 import re
@@ -21,7 +21,7 @@ from neumann.backup.retention import inventory, policy
 from neumann.backup.standing import standing_of
 from neumann.env.disk import RealDisk
 from neumann.format.times import time_text
-from tests.embedded.driving import admin
+from tests.embedded.driving import run_admin_process
 from tests.support.histories import SECOND, Cluster, segment_files
 
 
@@ -192,7 +192,7 @@ def test_a_conflict_shows_the_diff_of_each_side_first(repo, cluster, tmp_path):
     assert all(command in reason_for_no_expiry for command in commands)
 
     # Each command shows the row that only its timeline has.
-    outputs = [admin(*shlex.split(command), "--format", "json").out for command in commands]
+    outputs = [run_admin_process(*shlex.split(command), "--format", "json").out for command in commands]
     assert [set(re.findall(r'"key": ?"(\w+)"', output)) for output in outputs] == [{"old"}, {"new"}]
 
 

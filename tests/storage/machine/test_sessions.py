@@ -205,11 +205,12 @@ def test_serials_may_come_in_any_order_within_the_window() -> None:
 
     [record] = machine.state.sessions.records()
     assert record.id == session
+    # It has one (serial, index, outcome).
     assert record == (
         session,
         10 * window,
         ((10 * window, 9, APPLIED),),
-    )  # It has one (serial, index, outcome).
+    )
 
 
 def test_a_session_remembers_no_more_than_its_window() -> None:

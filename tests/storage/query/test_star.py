@@ -1,8 +1,8 @@
 """The columns of SELECT *: the same as if every row were read, for far less work.
 
 A table has no schema, so any row can add a column. `all_fields(view, table, check)` finds them, and remembers
-what it learned about each immutable table file. `check` raises when the time is over, and `nothing` never
-does. `View(memtable, (), files)` is a store with these layers, whose files are ordered newest first.
+what it learned about each immutable table file. `check` raises when the time is over, and `never_cancel`
+never does. `View(memtable, (), files)` is a store with these layers, whose files are ordered newest first.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from neumann.storage.query.star import all_fields
 from neumann.storage.store.table_reader import Table
 from neumann.storage.store.view import View
 from tests.storage.query.counting import Counting
-from tests.support.query_state import State, nothing, rows_of
+from tests.support.query_state import State, never_cancel, rows_of
 from tests.support.rows import Rows, in_order
 from tests.support.tables import write_table
 
@@ -101,7 +101,7 @@ def test_the_columns_are_those_of_a_full_scan_after_any_writes_and_timeouts(tmp_
             for table in ("t", "tt"):
                 with suppress(TooLarge):
                     all_fields(view, table, timeout_after(rng.randrange(3)))
-                assert all_fields(view, table, nothing) == fields_by_reading_every_row(view, table)
+                assert all_fields(view, table, never_cancel) == fields_by_reading_every_row(view, table)
 
 
 def test_a_field_is_found_in_every_level_of_a_store(tmp_path):
@@ -110,13 +110,13 @@ def test_a_field_is_found_in_every_level_of_a_store(tmp_path):
     for number, field in enumerate(fields):
         state.put("t", f"{number:02}", {field: 1})
 
-    assert all_fields(state.view(tmp_path), "t", nothing) == fields
+    assert all_fields(state.view(tmp_path), "t", never_cancel) == fields
 
 
 def test_a_later_row_with_both_spellings_makes_them_two_columns(tmp_path):
     file = table_file(tmp_path, stored_rows({1: {"a": 1}, 2: {"A": 1}}))
-    assert all_fields(View({}, (), [file]), "t", nothing) == ["a"]
-    assert all_fields(View(stored_rows({3: {"A": 1, "a": 1}}), (), [file]), "t", nothing) == ["a", "A"]
+    assert all_fields(View({}, (), [file]), "t", never_cancel) == ["a"]
+    assert all_fields(View(stored_rows({3: {"A": 1, "a": 1}}), (), [file]), "t", never_cancel) == ["a", "A"]
 
 
 def test_a_repeated_statement_decodes_few_rows_even_if_a_field_was_added_late(tmp_path, monkeypatch):
@@ -156,17 +156,17 @@ def test_too_many_fields_are_not_remembered_and_count_only_while_their_row_lives
     file = table_file(tmp_path, stored_rows({1: {"a": 1}, 2: wide}))
 
     with pytest.raises(BadInput):
-        all_fields(View({}, (), [file]), "t", nothing)
+        all_fields(View({}, (), [file]), "t", never_cancel)
     assert not star._searches[file]["t"].starts
 
     # Once the wide row is deleted, the search succeeds.
-    assert all_fields(View(stored_rows({2: None}), (), [file]), "t", nothing) == ["a"]
+    assert all_fields(View(stored_rows({2: None}), (), [file]), "t", never_cancel) == ["a"]
 
 
 def test_nothing_is_kept_of_an_absent_table_or_of_a_file_that_is_no_longer_used(tmp_path):
     file = table_file(tmp_path, stored_rows({1: {"a": 1}}))
-    assert all_fields(View({}, (), [file]), "t", nothing) == ["a"]
-    assert all_fields(View({}, (), [file]), "absent", nothing) == []
+    assert all_fields(View({}, (), [file]), "t", never_cancel) == ["a"]
+    assert all_fields(View({}, (), [file]), "absent", never_cancel) == []
     assert star._searches[file].keys() == {"t"}
 
     reference = weakref.ref(file)

@@ -24,7 +24,7 @@ from neumann.storage.query.columns import COLUMNS_MAX
 from neumann.storage.query.statement import run, warnings_of
 from neumann.storage.store.view import View
 from tests.storage.query.counting import Counting
-from tests.support.query_state import INDEX, State, nothing, rows_of, run_query
+from tests.support.query_state import INDEX, State, never_cancel, rows_of, run_query
 
 CITIES = {
     "berlin": {"name": "Berlin", "country": "DE", "population": 3_426_354},
@@ -465,7 +465,7 @@ def test_a_deleted_row_is_in_no_result() -> None:
 
     assert rows_of(view, "SELECT key FROM t") == rows_of(view, "SELECT key FROM t WHERE key > ''") == [("a",)]
     assert rows_of(view, "SELECT key FROM t WHERE key = 'b'") == []
-    assert run(view, 2, "SELECT 1", (), rows_max=1, check=nothing).index == 2
+    assert run(view, 2, "SELECT 1", (), rows_max=1, check=never_cancel).index == 2
 
 
 def test_text_that_is_not_utf_8(view):

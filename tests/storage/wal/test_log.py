@@ -175,9 +175,8 @@ def test_programmer_errors_are_caught(bench: Bench) -> None:
     with pytest.raises(AssertionError):
         bench.log.stage((data_frame(LogPoint(index=9, term=1, chain=1)),))  # leaves a gap
     with pytest.raises(AssertionError):
-        bench.log.stage(
-            (data_frame(LogPoint(index=4, term=1, chain=12345)),)
-        )  # wrong checksum of the previous frame
+        # wrong checksum of the previous frame
+        bench.log.stage((data_frame(LogPoint(index=4, term=1, chain=12345)),))
     with pytest.raises(AssertionError):
         bench.log.stage((), truncate_after=2)  # inside a frame
     with pytest.raises(AssertionError):

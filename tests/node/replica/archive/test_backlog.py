@@ -39,8 +39,8 @@ from tests.support.nodes import (
     leads,
     one_node,
     put,
-    rounds,
     start,
+    wait_for_duty_rounds,
     write_rows,
 )
 from tests.support.polling import until
@@ -289,7 +289,7 @@ async def test_a_verdict_declares_no_break(tmp_path: Path) -> None:
         verdict(replica_of(node), None)
         node.take_config(unbounded)  # No tick has seen the limit.
 
-        await rounds(replica_of(node))
+        await wait_for_duty_rounds(replica_of(node))
         await node.write(put("later"))
         assert archived_through(node) == index_before
 

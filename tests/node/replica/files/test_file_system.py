@@ -55,7 +55,7 @@ def test_a_sole_voter_that_cannot_extend_its_log_names_the_full_disk():
         await world.stop(machine)
 
         # The node restarts on a full disk.
-        machine.disk.has_no_room = lambda change: change.what in ("allocate", "link")
+        machine.disk.fails_with_enospc = lambda change: change.what in ("allocate", "link")
         await world.start(machine)
         await asyncio.sleep(5)
 
@@ -65,7 +65,7 @@ def test_a_sole_voter_that_cannot_extend_its_log_names_the_full_disk():
         assert "df -i" in remedy
 
         # It recovers when there is space.
-        machine.disk.has_no_room = None
+        machine.disk.fails_with_enospc = None
         await world.until(world.is_formed, LIMIT_S, "it leads again")
         await world.write(machine, 1)
 

@@ -2,7 +2,7 @@
 
 An operator may run that command on raft/snapshots/. It would also delete old table files that today's
 snapshots share. So the scrub, a node's background check of its files, *refreshes* the modification time of
-those that it has verified. `scrubbed` runs one pass of it, and returns the report.
+those that it has verified. `run_scrub` runs one pass of it, and returns the report.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import pytest
 
 from neumann.env.disk import RealDisk
 from neumann.node.replica.files import scrub
-from tests.node.replica.corrupting import scrubbed, tables
+from tests.node.replica.corrupting import run_scrub, table_files
 from tests.support.bits import flip
 from tests.support.nodes import config_of, one_node, write_rows
 from tests.support.polling import until
@@ -60,11 +60,11 @@ async def test_the_nodes_own_files_are_refreshed_after_six_days(node, tmp_path):
     notes.write_text("a user's file")
 
     set_age(tmp_path, 5.9)
-    await scrubbed(node)
+    await run_scrub(node)
     assert old_files(tmp_path) == snapshot_files(tmp_path)
 
     set_age(tmp_path, 6.1)
-    await scrubbed(node)
+    await run_scrub(node)
     assert old_files(tmp_path) == {notes}
 
 
@@ -72,7 +72,7 @@ async def test_a_start_refreshes_all_but_corrupt_files(tmp_path, monkeypatch, ca
     """With a new time, rsync would copy a corrupt file over its good backup."""
     async with one_node(config_of(tmp_path)) as node:
         await take_snapshots(node)
-    table = tables(tmp_path, "n1")[0]
+    table = table_files(tmp_path, "n1")[0]
     manifest = tmp_path / "n1/raft/snapshots/0-0/manifest"
     flip(table, 100)
     flip(manifest, 30)
@@ -95,7 +95,7 @@ async def test_a_requested_pass_refreshes_files_although_the_scrub_is_off(tmp_pa
         await take_snapshots(node)
         set_age(tmp_path, 9)
 
-        await scrubbed(node)
+        await run_scrub(node)
         assert not old_files(tmp_path)
 
 
@@ -104,11 +104,11 @@ async def test_nothing_is_touched_during_a_pause(node, tmp_path):
     await node.pause_writes()
 
     set_age(tmp_path, 9)
-    await scrubbed(node)
+    await run_scrub(node)
     assert old_files(tmp_path) == snapshot_files(tmp_path)
 
     await node.resume_writes()
-    await scrubbed(node)
+    await run_scrub(node)
     assert not old_files(tmp_path)
 
 
@@ -120,7 +120,7 @@ async def test_a_failure_is_only_a_warning(node, tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(RealDisk, "touch", denied)
     set_age(tmp_path, 9)
 
-    report = await scrubbed(node)
+    report = await run_scrub(node)
     assert report["damaged"] == 0
     assert report["last_success"]
     assert [record.levelname for record in caplog.records if record.name == scrub.log.name] == ["WARNING"]

@@ -5,8 +5,8 @@ unpublished snapshots, the leader later orders one more: the *catch-up*. A reque
 published.
 
 `@simulated` runs a test in a simulated cluster of three, in virtual time. `write(world, tables)` writes ROWS
-rows to the table that each letter names, which causes one automatic snapshot for each. `ask` calls the
-leader's node, and `leave_free` sets the free space of a disk.
+rows to the table that each letter names, which causes one automatic snapshot for each. `call_leader` calls
+the leader's node, and `leave_free` sets the free space of a disk.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from neumann.storage.store.checkpoint import Checkpointer
 from tests.sim import small_store
 from tests.sim.formed import LIMIT_S
 from tests.sim.formed import write as write_keys
-from tests.sim.small_store import RESERVE, ROWS, ask, leave_free, simulated, write
+from tests.sim.small_store import RESERVE, ROWS, call_leader, leave_free, simulated, write
 from tests.sim.world import World
 
 pytestmark = pytest.mark.integration
@@ -59,7 +59,7 @@ def published_rows(world):
 
 async def burst(world, tables="ab"):
     """Request an empty snapshot, and then cause automatic ones that come too soon to be published."""
-    await ask(world, lambda node: node.snapshot())
+    await call_leader(world, lambda node: node.snapshot())
     await write(world, tables)
     await asyncio.sleep(1)
     assert published_rows(world) == {0}
@@ -87,7 +87,7 @@ async def test_the_directory_catches_up_once_after_a_burst(world, restarts):
 async def test_it_waits_for_the_end_of_a_pause(world):
     await burst(world)
 
-    await ask(world, lambda node: node.pause_writes(3 * INTERVAL_S))
+    await call_leader(world, lambda node: node.pause_writes(3 * INTERVAL_S))
     await asyncio.sleep(2 * INTERVAL_S)
     assert published_rows(world) == {0}
 
@@ -106,7 +106,7 @@ async def test_a_leader_without_space_for_a_marker_proposes_none(world):
 @pytest.mark.parametrize("period_s", [0.7 * INTERVAL_S, 1.3 * INTERVAL_S])
 @simulated
 async def test_steady_writes_cause_no_extra_snapshot(world, period_s):
-    await ask(world, lambda node: node.snapshot())
+    await call_leader(world, lambda node: node.snapshot())
 
     for key in range(4 * ROWS):
         await write_keys(world.leading(), range(key, key + 1))
@@ -149,7 +149,7 @@ async def test_a_slow_full_merge_publishes_only_its_output(world, monkeypatch, i
 
     seen = set()
     # Watch the directory during the merge, and collect (id, number of table files) of each snapshot.
-    merging = asyncio.ensure_future(ask(world, merge))
+    merging = asyncio.ensure_future(call_leader(world, merge))
     for _ in range(int(6 * INTERVAL_S)):
         await asyncio.sleep(1)
         seen |= {
@@ -179,7 +179,7 @@ async def test_what_a_request_leaves_stays_for_its_copy(world, monkeypatch, ende
     """
     await publish_more(world, "t")
     machine = small_store.follower(world)
-    await ask(world, lambda node: node.snapshot())
+    await call_leader(world, lambda node: node.snapshot())
     await asyncio.sleep(1)
     older_id = published(machine)[1].id
     ids_after_request = published_ids(machine)
@@ -191,11 +191,11 @@ async def test_what_a_request_leaves_stays_for_its_copy(world, monkeypatch, ende
     assert ids_after_request < published_ids(machine)
 
     if ended_by == "request":
-        await ask(world, lambda node: node.snapshot())
+        await call_leader(world, lambda node: node.snapshot())
     elif ended_by == "hour":
         monkeypatch.setattr(prune, "COPY_NS_MAX", int(INTERVAL_S * 1e9))
         await publish_more(world, "t")
     else:
-        await ask(world, lambda node: node.admin.run("compact"))
+        await call_leader(world, lambda node: node.admin.run("compact"))
         await leave_free(machine, RESERVE)
     await world.until(lambda: older_id not in published_ids(machine), LIMIT_S, "the older snapshot is pruned")

@@ -32,7 +32,7 @@ from neumann.node.replica.replica import Replica
 from neumann.runtime import real_env
 from neumann.storage.snapshot import publish
 from neumann.storage.store.memtable import FrozenMemtable
-from tests.support.nodes import config_of, one_node, put, rounds
+from tests.support.nodes import config_of, one_node, put, wait_for_duty_rounds
 from tests.support.polling import until
 from tests.support.ports import free_ports
 
@@ -341,7 +341,7 @@ async def test_a_leader_without_a_published_snapshot_makes_one(tmp_path: Path) -
 
         # The leader orders no further snapshot.
         last_index = replica.applier.applied_index
-        await rounds(replica)
+        await wait_for_duty_rounds(replica)
         assert replica.raft.last.index == last_index, "one snapshot is enough"
     finally:
         await node.stop()

@@ -1,6 +1,6 @@
 """A node finds corruption in a table file or a sealed segment, repairs it from a peer, and never serves it.
 
-A read can find the corruption, and so can the *scrub*, a background check of all files. `scrubbed` runs one
+A read can find the corruption, and so can the *scrub*, a background check of all files. `run_scrub` runs one
 pass of it and returns the report, whose "damage" lists each corrupt file with its outcome.
 
 `with_a_snapshot` writes ROWS rows, waits until all nodes have a snapshot of them, and returns a follower.
@@ -28,7 +28,7 @@ from neumann.errors import Corrupt
 from neumann.format import names
 from neumann.node.replica.files.scrub import Scrub
 from neumann.storage.wal.verify import SegmentSummary
-from tests.node.replica.corrupting import ROWS, scrubbed, tables, with_a_snapshot, write_stale
+from tests.node.replica.corrupting import ROWS, run_scrub, table_files, with_a_snapshot, write_stale
 from tests.support.bits import flip
 from tests.support.nodes import TIMEOUT_S, cluster, config_of, keys_of, leads, one_node, start, write_rows
 from tests.support.polling import until
@@ -42,7 +42,7 @@ def sealed_segments(root: Path, node_id: str) -> list[Path]:
 
 
 def largest_table(root: Path, node_id: str) -> Path:
-    return max(tables(root, node_id), key=lambda path: path.stat().st_size)
+    return max(table_files(root, node_id), key=lambda path: path.stat().st_size)
 
 
 def outcomes_in(report: dict[str, Any]) -> list[tuple[str, str]]:
@@ -81,7 +81,7 @@ async def test_a_scan_over_several_corrupt_tables_waits_for_each(tmp_path: Path)
     async with cluster(tmp_path) as running:
         await with_a_snapshot(running)
         follower = await with_a_snapshot(running)
-        corrupt = tables(tmp_path, follower.node.config.node.id)
+        corrupt = table_files(tmp_path, follower.node.config.node.id)
         good = [path.read_bytes() for path in corrupt]
         for path in corrupt:
             flip(path, 100)
@@ -95,7 +95,7 @@ async def test_a_read_of_a_block_that_no_peer_has_fails_with_a_remedy(tmp_path: 
     async with one_node(config_of(tmp_path)) as node:
         await write_rows(node, range(50), {"text": "x" * 50})
         await node.snapshot()
-        [path] = tables(tmp_path, "n1")
+        [path] = table_files(tmp_path, "n1")
         flip(path, 100)
 
         for read in (lambda: node.get("t", "00007"), lambda: node.scan("t")):
@@ -118,12 +118,12 @@ async def test_a_leader_is_degraded_while_it_has_a_corrupt_file(
     async with one_node(config_of(tmp_path)) as node:
         await write_rows(node, range(50), {"text": "x" * 50})
         await node.snapshot()
-        [path] = tables(tmp_path, "n1")
+        [path] = table_files(tmp_path, "n1")
         good = Path(shutil.copy(path, tmp_path / "good"))
         flip(path, 100)
 
         if found_by == "scrub":
-            await scrubbed(node)
+            await run_scrub(node)
         else:
             with pytest.raises(Corrupt):
                 await node.scan("t")
@@ -145,7 +145,7 @@ async def test_a_scrub_repairs_tables_segments_and_manifests(tmp_path: Path) -> 
         node, node_id = follower.node, follower.node.config.node.id
         manifests = (tmp_path / node_id / "store").glob("*.manifest")
         manifest = max(manifests, key=lambda path: names.parse_manifest(path.name))
-        corrupt = [sealed_segments(tmp_path, node_id)[0], tables(tmp_path, node_id)[0], manifest]
+        corrupt = [sealed_segments(tmp_path, node_id)[0], table_files(tmp_path, node_id)[0], manifest]
         good = [path.read_bytes() for path in corrupt]
         for path in corrupt:
             flip(path, 90)
@@ -181,18 +181,18 @@ async def test_an_uncommitted_segment_repairs_nothing(tmp_path: Path) -> None:
         for peer in peers:
             write_stale(peer)
         flip(path, 90)
-        report = await scrubbed(follower.node)
+        report = await run_scrub(follower.node)
         assert outcomes_in(report) == [(str(path), "unrepaired")]
         assert path.read_bytes()[91:] == good[91:], "the bytes after the flipped one are unchanged"
 
         # The committed version of one peer repairs it.
         peers[0].write_bytes(good)
-        assert (await scrubbed(follower.node))["unrepaired"] == 0
+        assert (await run_scrub(follower.node))["unrepaired"] == 0
         assert path.read_bytes() == good
 
         # An uncommitted version on this node counts as corrupt too.
         write_stale(path)
-        report = await scrubbed(follower.node)
+        report = await run_scrub(follower.node)
         assert (report["damaged"], report["unrepaired"]) == (1, 0)
         assert path.read_bytes() == good
 
@@ -224,12 +224,12 @@ async def test_a_read_error_is_corruption_and_does_not_end_the_pass(
         await write_rows(node, range(50), {"text": "x" * 50})
         await node.snapshot()
         first_segment = sealed_segments(tmp_path, "n1")[0]
-        [table] = tables(tmp_path, "n1")
+        [table] = table_files(tmp_path, "n1")
         flip(table, 100)
 
         with monkeypatch.context() as patch:
             make_unreadable(patch, first_segment)
-            report = await scrubbed(node)
+            report = await run_scrub(node)
 
         assert {entry["path"] for entry in report["damage"]} >= {str(first_segment), str(table)}
         assert "Input/output error" in report["damage"][0]["error"]
@@ -239,7 +239,7 @@ async def test_a_read_error_is_corruption_and_does_not_end_the_pass(
 
         # With both faults gone, the next pass finds nothing.
         flip(table, 100)
-        assert (await scrubbed(node))["damaged"] == 0
+        assert (await run_scrub(node))["damaged"] == 0
 
 
 async def test_an_unreadable_file_is_fetched_from_a_peer(
@@ -249,13 +249,13 @@ async def test_an_unreadable_file_is_fetched_from_a_peer(
     async with cluster(tmp_path) as running:
         follower = await with_a_snapshot(running)
         node_id = follower.node.config.node.id
-        bad = [sealed_segments(tmp_path, node_id)[0], tables(tmp_path, node_id)[0]]
+        bad = [sealed_segments(tmp_path, node_id)[0], table_files(tmp_path, node_id)[0]]
         make_unreadable(monkeypatch, *bad)
 
-        report = await scrubbed(follower.node)
+        report = await run_scrub(follower.node)
         assert report["unrepaired"] == 0
         assert dict(outcomes_in(report)) == {str(path): "repaired" for path in bad}
-        assert (await scrubbed(follower.node))["damaged"] == 0
+        assert (await run_scrub(follower.node))["damaged"] == 0
 
 
 async def test_a_missing_table_is_noticed_and_fetched(tmp_path: Path) -> None:
@@ -263,11 +263,11 @@ async def test_a_missing_table_is_noticed_and_fetched(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         follower = await with_a_snapshot(running)
         node_id = follower.node.config.node.id
-        path = tables(tmp_path, node_id)[0]
+        path = table_files(tmp_path, node_id)[0]
         good = path.read_bytes()
         path.unlink()
 
-        report = await scrubbed(follower.node)
+        report = await run_scrub(follower.node)
         assert outcomes_in(report) == [(str(path), "repaired")]
         assert path.read_bytes() == good
         assert report["unrepaired"] == 0
@@ -328,7 +328,7 @@ async def test_a_segment_that_is_dropped_during_a_scrub_is_not_reported(tmp_path
 
         replica.repair.segments.read = drop_and_read  # type: ignore[method-assign]
 
-        report = await scrubbed(node)
+        report = await run_scrub(node)
         assert not report["damaged"]
         assert not oldest.exists()
         assert newest.exists()
@@ -531,10 +531,10 @@ async def test_a_segment_that_is_repaired_after_a_snapshot_is_held_again(
 
         # After another snapshot, a peer has one. The first pass repairs it, and the second reports nothing.
         Path(running[0].node.paths.wal, first_segment.name).write_bytes(good)
-        await scrubbed(restarted)
+        await run_scrub(restarted)
         assert restarted.replica.wal.base.index == 0
         assert first_segment.read_bytes() == good
-        await scrubbed(restarted)
+        await run_scrub(restarted)
     assert caplog.text.count("the log now starts after entry 0") == 1
 
 

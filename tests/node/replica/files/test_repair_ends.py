@@ -24,7 +24,7 @@ from neumann.format.names import Paths
 from neumann.node.replica.files.repair import Repair, _CorruptFile
 from neumann.node.replica.metrics import Metrics
 from neumann.runtime import real_env
-from tests.node.replica.corrupting import tables, with_a_snapshot
+from tests.node.replica.corrupting import table_files, with_a_snapshot
 from tests.support.bits import flip
 from tests.support.nodes import TIMEOUT_S, cluster, leads
 from tests.support.polling import until
@@ -67,7 +67,7 @@ async def test_a_malformed_reply_of_a_peer_ends_the_repair(tmp_path: Path, answe
     async with cluster(tmp_path) as running:
         follower = (await with_a_snapshot(running)).node
         leading = next(member.node for member in running if leads(member.node))
-        path = max(tables(tmp_path, follower.config.node.id), key=lambda table: table.stat().st_size)
+        path = max(table_files(tmp_path, follower.config.node.id), key=lambda table: table.stat().st_size)
         flip(path, 100)
         _fake_table_replies(answer, follower.env)
 

@@ -34,7 +34,7 @@ async def _restart_with_a_flipped_bit(world: World, victim: Machine, random: Ran
 
     # Before the sync mark, a node can detect the corruption. After it, that looks like a torn write.
     if any(path == spot_path and offset < end for spot_path, _, end in log_spots(victim)):
-        victim.rots(path, "segment", offset, bit)
+        victim.flip_bit(path, "segment", offset, bit)
     else:
         world.promises.torn(victim.name)
         victim.disk.flip(path, offset, bit)
@@ -74,7 +74,7 @@ def test_a_flip_in_a_segment_of_one_machine_loses_nothing(seed: int) -> None:
         # After a scrub, all files are intact, and every machine has exactly the committed rows.
         for machine in world.machines:
             await _scrub(world, machine)
-            machine.made_whole()
+            machine.mark_intact()
         world.check_files(full=True)
         for machine in world.machines:
             replica = world.replica(machine)

@@ -1,6 +1,6 @@
 """Corrupt files that no peer can repair are dropped or set aside, if the node does not need them.
 
-The *scrub* checks all files of a node. `scrubbed` runs one pass of it and returns the report, whose "damage"
+The *scrub* checks all files of a node. `run_scrub` runs one pass of it and returns the report, whose "damage"
 lists each corrupt file with its outcome: "dropped" (deleted), "set_aside" (moved to aside/) or "unrepaired"
 (left in place). `flip` flips a bit at an offset.
 
@@ -26,7 +26,7 @@ from neumann.format import manifest, names, record
 from neumann.node.node import Node
 from neumann.storage.store import manifests
 from neumann.storage.store.checkpoint import _Merge
-from tests.node.replica.corrupting import scrubbed
+from tests.node.replica.corrupting import run_scrub
 from tests.support.bits import flip
 from tests.support.nodes import cluster, config_of, keys_of, leads, one_node, start, write_rows
 from tests.support.polling import until
@@ -79,14 +79,14 @@ async def test_a_corrupt_table_that_only_an_older_manifest_names_is_dropped(tmp_
         flip(store / superseded[0], 100)
         flip(store / superseded[1], 100)
 
-        report = await scrubbed(node)
+        report = await run_scrub(node)
         outcomes = dict(_outcomes_in(report))
         assert outcomes[str(store / superseded[0])] == outcomes[str(store / superseded[1])] == "dropped"
         assert not any((store / name).exists() for name in superseded[:2])
         assert node.gauges()["corruption_total"]["table", "dropped"] == 2
 
         # The node is healthy afterwards.
-        assert (await scrubbed(node))["damaged"] == 0
+        assert (await run_scrub(node))["damaged"] == 0
         assert len(await keys_of(node)) % ROWS_EACH == 0
         await node.snapshot()
 
@@ -99,12 +99,12 @@ async def test_a_corrupt_snapshot_that_no_peer_can_repair_is_set_aside(tmp_path:
         manifest = next(path for path in sorted(published.glob("*-*/manifest")) if path.parent.name != "0-0")
         flip(manifest, 90)
 
-        report = await scrubbed(node)
+        report = await run_scrub(node)
         assert _outcomes_in(report) == [(str(manifest), "set_aside")]
         assert not manifest.parent.exists()
         [set_aside] = (tmp_path / "n1/aside").glob(f"*/{manifest.parent.name}")
         assert (set_aside / "manifest").exists()
-        assert (await scrubbed(node))["damaged"] == 0
+        assert (await run_scrub(node))["damaged"] == 0
 
     # The node starts without that snapshot.
     async with one_node(config_of(tmp_path)) as node:
@@ -137,7 +137,7 @@ async def test_a_snapshot_that_is_being_copied_in_stays(tmp_path: Path) -> None:
         (published / "3-1").mkdir()
         (published / "3-1" / table.name).write_bytes(table.read_bytes()[:-20])
 
-        report = await scrubbed(node)
+        report = await run_scrub(node)
         assert report["unrepaired"] == 6
         assert {entry["outcome"] for entry in report["damage"]} == {"unrepaired"}
         assert all(
@@ -223,12 +223,12 @@ async def test_an_older_manifest_without_its_tables_is_dropped(tmp_path: Path) -
         for path in gone:
             path.unlink()
 
-        report = await scrubbed(node)
+        report = await run_scrub(node)
         outcomes = {path: outcome for path, outcome in _outcomes_in(report) if Path(path).parent == store}
         assert list(outcomes.values()) == ["dropped"]
         assert set(outcomes) <= set(map(str, gone))
         assert manifests.kept_manifests(RealDisk(), str(store)) == [newest]
-        assert (await scrubbed(node))["damaged"] == 0
+        assert (await run_scrub(node))["damaged"] == 0
 
 
 async def test_an_incomplete_snapshot_is_set_aside_after_the_copying_has_ended(tmp_path: Path) -> None:
@@ -239,15 +239,15 @@ async def test_an_incomplete_snapshot_is_set_aside_after_the_copying_has_ended(t
         lost = min(published, key=lambda path: names.parse_snapshot(path.parent.name) or (0, 0))
         lost.unlink()
 
-        report = await scrubbed(node)
+        report = await run_scrub(node)
         assert _outcomes_in(report) == [(str(lost), "unrepaired")]
         assert lost.parent.exists(), "a user may be copying it, or deleting it"
 
         # Once the directory has not changed for a long time, it is set aside.
         os.utime(lost.parent, (0, 0))
-        assert (await scrubbed(node))["damage"][0]["outcome"] == "set_aside"
+        assert (await run_scrub(node))["damage"][0]["outcome"] == "set_aside"
         assert not lost.parent.exists()
-        assert (await scrubbed(node))["damaged"] == 0
+        assert (await run_scrub(node))["damaged"] == 0
 
 
 async def test_files_that_the_newest_manifest_needs_stay(tmp_path: Path) -> None:
@@ -256,7 +256,7 @@ async def test_files_that_the_newest_manifest_needs_stay(tmp_path: Path) -> None
         name = names.table_name(node.replica.store.manifest.tables[0].digest)
         flip(tmp_path / "n1/store" / name, 100)
 
-        report = await scrubbed(node)
+        report = await run_scrub(node)
         assert report["unrepaired"] >= 1
         assert (tmp_path / "n1/store" / name).exists()
 
@@ -268,11 +268,11 @@ async def test_nothing_is_dropped_during_a_copy(tmp_path: Path) -> None:
         flip(manifest, 90)
 
         await node.pause_writes(60.0)
-        assert (await scrubbed(node))["unrepaired"] == 1
+        assert (await run_scrub(node))["unrepaired"] == 1
         assert manifest.exists()
 
         await node.resume_writes()
-        assert (await scrubbed(node))["unrepaired"] == 0
+        assert (await run_scrub(node))["unrepaired"] == 0
         assert not manifest.exists()
 
 
@@ -288,7 +288,7 @@ async def test_a_corrupt_segment_that_nobody_needs_is_dropped(tmp_path: Path) ->
         first, second, *_ = sorted((tmp_path / "n1/raft/wal").iterdir())
         flip(second, 70)
 
-        report = await scrubbed(node)
+        report = await run_scrub(node)
         assert _outcomes_in(report) == [(str(second), "dropped")]
         await until(
             lambda: not first.exists() and not second.exists(), "it and the segment before it are gone"
@@ -329,14 +329,14 @@ async def test_a_segment_stays_while_a_silent_member_may_have_a_copy(tmp_path: P
         await away.stop()
         flip(corrupt, 70)
 
-        assert (await scrubbed(follower.node))["unrepaired"] == 1
+        assert (await run_scrub(follower.node))["unrepaired"] == 1
         assert corrupt.exists()
 
         # When that member is back, the segment is dropped.
         restarted = await start(away.node.config)
         running.append(restarted)
         await until(lambda: restarted.node.serving()[0], "it is there again")
-        assert (await scrubbed(follower.node))["unrepaired"] == 0
+        assert (await run_scrub(follower.node))["unrepaired"] == 0
         assert not corrupt.exists()
         assert follower.node.replica is not None
         assert follower.node.replica.wal.base.index <= snapshot["index"]
@@ -349,7 +349,7 @@ async def test_a_file_that_only_snapshots_share_is_read_once_unless_it_is_corrup
         await node.snapshot()
         await node.replica.snapshots.checkpointer.unlink_unneeded()
         links = sorted(tmp_path.rglob("*.table"))
-        report = await scrubbed(node)
+        report = await run_scrub(node)
         # Each inode is read once, however many links it has.
         assert report["scope"]["tables"]["files"] == len({path.stat().st_ino for path in links})
 
@@ -357,5 +357,5 @@ async def test_a_file_that_only_snapshots_share_is_read_once_unless_it_is_corrup
         shared = max(links, key=lambda path: path.stat().st_nlink)
         assert not (tmp_path / "n1/store" / shared.name).exists()
         flip(shared, 100)
-        outcomes = dict(_outcomes_in(await scrubbed(node)))
+        outcomes = dict(_outcomes_in(await run_scrub(node)))
         assert outcomes == {str(path): "set_aside" for path in links if path.name == shared.name}

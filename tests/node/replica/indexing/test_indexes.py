@@ -315,9 +315,8 @@ def test_statements_build_no_index_and_keep_only_one_that_they_use():
             assert (await node.query(sql, [])).rows == [(0,)]
         await count(node, c=0)  # This evicts the index that was used least recently.
         await count(node, a=1)
-        assert (
-            node.gauges()["index_builds_total"] == 3
-        )  # Those on "a", "b" and "c". The first was not rebuilt.
+        # Those on "a", "b" and "c". The first was not rebuilt.
+        assert node.gauges()["index_builds_total"] == 3
         assert node.gauges()["indexes"] == {"ready": 2, "building": 0}
 
     on_one_node(scenario, index_bytes_max=110_000)

@@ -5,8 +5,8 @@ The leader orders one automatically, and `merges.compact` requests one. It needs
 
 `@simulated` runs a test in a simulated cluster of three, in virtual time. `write(world, tables)` writes one
 table file of LIVE_BYTES for each letter, which names a table. By default it writes "ttt": the same rows three
-times. `copies` returns the set of the machines' sizes of all table files, in units of LIVE_BYTES. So it is
-{3} before that data is merged, and {1} after. `leave_free` sets the free space of a disk.
+times. `stored_size_ratios` returns the set of the machines' sizes of all table files, in units of LIVE_BYTES.
+So it is {3} before that data is merged, and {1} after. `leave_free` sets the free space of a disk.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from tests.sim.small_store import (
     LIVE_BYTES,
     ROWS,
     SETTLE_S,
-    ask,
+    call_leader,
     configure,
-    copies,
     follower,
     leave_free,
     simulated,
     status,
+    stored_size_ratios,
     write,
 )
 from tests.sim.world import World
@@ -62,7 +62,7 @@ async def test_dead_rows_are_freed_after_the_writes_stop(world):
     await write(world)
     await asyncio.sleep(SETTLE_S)
 
-    assert copies(world) == {1}
+    assert stored_size_ratios(world) == {1}
     leading, last = world.leading(), world.leader().raft.last
     assert not any(snapshot.asked for snapshot in list_published(leading.disk, leading.paths.snapshots))
 
@@ -101,23 +101,23 @@ async def test_a_member_without_room_holds_the_merge_back_and_is_named(world, ro
     with pytest.raises(DiskFull) as refused:
         await merges.compact(follower(world), upgrade=False)
     assert list(refused.value.detail["members"]) == [short_of_space.name]
-    assert copies(world) == {3}
+    assert stored_size_ratios(world) == {3}
 
-    await leave_free(
-        short_of_space, 2 * LIVE_BYTES
-    )  # Enough for the output, but not for a copy of the inputs.
+    # Enough for the output, but not for a copy of the inputs.
+    await leave_free(short_of_space, 2 * LIVE_BYTES)
     await asyncio.sleep(SETTLE_S)
-    assert copies(world) == {1}
+    assert stored_size_ratios(world) == {1}
     assert not (await status(world)).notes
 
 
 @pytest.mark.usefixtures("level_3")
 @simulated
 async def test_a_request_does_not_pin_its_inputs_when_a_publication_is_due(world):
-    await ask(world, lambda node: node.snapshot())  # Otherwise the first table file would be published.
-    wait_s = (
-        0.55 * world.leader().config.snapshot.publish_interval_s
-    )  # Too short for an automatic publication.
+    await call_leader(
+        world, lambda node: node.snapshot()
+    )  # Otherwise the first table file would be published.
+    # Too short for an automatic publication.
+    wait_s = 0.55 * world.leader().config.snapshot.publish_interval_s
     await asyncio.sleep(wait_s)
 
     await write(world, "tt")
@@ -143,7 +143,7 @@ async def test_a_member_that_is_down_does_not_hold_it_back(world):
 
     await write(world)
     await asyncio.sleep(SETTLE_S)
-    assert copies(world) == {1}
+    assert stored_size_ratios(world) == {1}
 
 
 @simulated
@@ -151,7 +151,7 @@ async def test_none_is_ordered_during_a_pause(world):
     # A lack of space delays the merge until the pause has begun.
     await leave_free(follower(world), HARD_RESERVE)
     await write(world)
-    await ask(world, lambda node: node.pause_writes(600.0))
+    await call_leader(world, lambda node: node.pause_writes(600.0))
     last = world.leader().raft.last
 
     # Now only the pause prevents it.
@@ -161,9 +161,9 @@ async def test_none_is_ordered_during_a_pause(world):
     await asyncio.sleep(SETTLE_S)
     assert world.leader().raft.last == last
 
-    await ask(world, lambda node: node.resume_writes())
+    await call_leader(world, lambda node: node.resume_writes())
     await asyncio.sleep(SETTLE_S)
-    assert copies(world) == {1}
+    assert stored_size_ratios(world) == {1}
 
 
 @simulated
@@ -174,9 +174,9 @@ async def test_a_large_merge_waits_until_the_node_has_run_for_as_long(world, mon
     await write(world)
     await asyncio.sleep(SETTLE_S)
 
-    assert copies(world) == {3}
+    assert stored_size_ratios(world) == {3}
     await asyncio.sleep(3 * SETTLE_S)
-    assert copies(world) == {1}
+    assert stored_size_ratios(world) == {1}
 
 
 @simulated
@@ -193,13 +193,13 @@ async def test_the_next_leader_installs_a_requested_merge(world):
         await request
 
     await asyncio.sleep(SETTLE_S)
-    assert copies(world) == {1}
+    assert stored_size_ratios(world) == {1}
 
 
 @simulated
 async def test_concurrent_requests_share_a_merge_and_leave_no_dead_row_on_any_member(world):
     await write(world, "tt")
-    index, _ = await ask(world, lambda node: node.write(encode_delete("t", "0")))
+    index, _ = await call_leader(world, lambda node: node.write(encode_delete("t", "0")))
 
     await asyncio.gather(*(merges.compact(world.leading(), upgrade=False) for _ in range(16)))
     for replica in map(world.replica, world.machines):
@@ -232,12 +232,12 @@ async def test_level_3_stays_until_an_upgrade_that_every_member_allows(world):
         await merges.compact(world.leading(), upgrade=True)
     assert refused.value.detail["members"] == [other.name]
     assert world.leader().state.feature_level == 3
-    assert copies(world) == {3}
+    assert stored_size_ratios(world) == {3}
 
     # With all members ready, it raises the level and merges.
     await world.start(other)
     await asyncio.sleep(2)
     await merges.compact(other, upgrade=True)
     assert {world.replica(machine).manifest.feature_level for machine in world.machines} == {4}
-    assert copies(world) == {1}
+    assert stored_size_ratios(world) == {1}
     assert not (await status(world)).notes

@@ -4,8 +4,8 @@ A node refuses writes with less than RESERVE free, and expiry needs half of that
 its input files only when a later snapshot *installs* its output, and the older manifest is released.
 
 `@simulated` runs a test in a simulated cluster of three, in virtual time. `write_files` writes one table file
-of LIVE_BYTES for each letter, which names a table. `copies` returns the set of the machines' sizes of all
-table files, in units of LIVE_BYTES.
+of LIVE_BYTES for each letter, which names a table. `stored_size_ratios` returns the set of the machines'
+sizes of all table files, in units of LIVE_BYTES.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from tests.sim.small_store import (
     RESERVE,
     SETTLE_S,
     VALUE_BYTES,
-    ask,
+    call_leader,
     configure,
-    copies,
     follower,
     leave_free,
     simulated,
     status,
+    stored_size_ratios,
     write,
 )
 from tests.sim.world import World
@@ -82,7 +82,7 @@ async def write_expiring_row(world):
     """Write one row of about LIVE_BYTES to the table "s", which expires after EXPIRES_S."""
     value = command.pack_value(world.random("session").randbytes(LIVE_BYTES + VALUE_BYTES))
     batch = [(command.PUT, "s", "k", None, value), command.expiry_record("s", "k", EXPIRES_S)]
-    await ask(world, lambda node: node.write(command.encode_batch(batch)))
+    await call_leader(world, lambda node: node.write(command.encode_batch(batch)))
 
 
 def has_expiring_row(world):
@@ -101,11 +101,13 @@ async def assert_idle(world):
 async def test_a_chosen_merge_is_installed_and_released_without_a_write(world, short):
     await write_files(world, FULL_TIER)
     await asyncio.sleep(2)
-    assert copies(world) == {2 * compaction.FAN}  # The merge has written its output beside its inputs.
+    assert stored_size_ratios(world) == {
+        2 * compaction.FAN
+    }  # The merge has written its output beside its inputs.
 
     await set_free_bytes(world.machines if short == "all" else [follower(world)], HARD_RESERVE // 10)
     await asyncio.sleep(SETTLE_S)
-    assert copies(world) == {compaction.FAN}
+    assert stored_size_ratios(world) == {compaction.FAN}
     await assert_idle(world)
 
 
@@ -121,9 +123,9 @@ async def test_a_follower_without_space_does_not_make_a_queue_take_snapshots_all
     for second in range(90):
         put = command.encode_put("jobs", str(second + 1), command.pack_value(0))
         for step in put, command.encode_delete("jobs", str(second)):
-            await ask(world, lambda node, step=step: node.write(step))
+            await call_leader(world, lambda node, step=step: node.write(step))
         if second == 1:
-            await ask(world, lambda node: node.snapshot())
+            await call_leader(world, lambda node: node.snapshot())
         await asyncio.sleep(1)
         snapshots.add(leader.snapshots.newest)
 
@@ -144,11 +146,11 @@ async def test_a_disk_without_space_for_a_marker_keeps_its_leader(world):
 async def test_fewer_dead_rows_justify_a_merge_while_writes_are_refused(world):
     await write_files(world, "abca")  # One of the four files is dead.
     await asyncio.sleep(SETTLE_S)
-    assert copies(world) == {4}
+    assert stored_size_ratios(world) == {4}
 
     await set_free_bytes(world.machines, RESERVE - 1)
     await asyncio.sleep(SETTLE_S)
-    assert copies(world) == {3}
+    assert stored_size_ratios(world) == {3}
 
 
 @simulated
@@ -176,7 +178,7 @@ async def test_a_merge_that_does_not_fit_backs_off_until_space_is_freed(world, f
 async def test_a_merge_that_does_not_fit_does_not_keep_the_inputs_of_the_last_one(world, failing_merges):
     # The first merge, of eight files, succeeds.
     await write_files(world, FULL_TIER[:-1])
-    await ask(world, lambda node: node.snapshot())  # It pins seven inputs until the next publication.
+    await call_leader(world, lambda node: node.snapshot())  # It pins seven inputs until the next publication.
     await write_files(world, "h")
     await asyncio.sleep(2)
 
@@ -185,12 +187,12 @@ async def test_a_merge_that_does_not_fit_does_not_keep_the_inputs_of_the_last_on
     await write_files(world, "ijklmno")
     await asyncio.sleep(2)
     assert all(failing_merges.values())
-    assert copies(world) == {15 + 7}  # 15 files' worth of live rows, and the seven pinned inputs.
+    assert stored_size_ratios(world) == {15 + 7}  # 15 files' worth of live rows, and the seven pinned inputs.
 
     # When space is short, those inputs are released.
     await set_free_bytes(world.machines, HARD_RESERVE // 10)
     await asyncio.sleep(SETTLE_S)
-    assert copies(world) == {15}
+    assert stored_size_ratios(world) == {15}
 
 
 @simulated
@@ -198,13 +200,13 @@ async def test_expiry_frees_space_while_the_deletes_of_clients_are_refused(world
     await write_expiring_row(world)
 
     await set_free_bytes(world.machines, HARD_RESERVE + 2 * LIVE_BYTES)
-    assert copies(world) == {1}
+    assert stored_size_ratios(world) == {1}
     with pytest.raises(DiskFull):
-        await ask(world, lambda node: node.write(command.encode_delete("s", "k")))
+        await call_leader(world, lambda node: node.write(command.encode_delete("s", "k")))
 
     await asyncio.sleep(4 * SETTLE_S)
     assert not has_expiring_row(world)
-    assert copies(world) == {0}
+    assert stored_size_ratios(world) == {0}
 
 
 @pytest.mark.parametrize(
@@ -234,7 +236,7 @@ async def test_expiry_obeys_the_refusals_that_a_full_disk_hides(world, refusal):
     await write_expiring_row(world)
     leader = world.leader()
     if refusal == "pause":
-        await ask(world, lambda node: node.pause_writes(600.0))
+        await call_leader(world, lambda node: node.pause_writes(600.0))
     else:
         leader.config = replace(leader.config, wal=replace(leader.config.wal, archive_lag_max_s=1.0))
         leader.archiving.gate = lambda: BackPressure("the archive is behind")
