@@ -182,8 +182,7 @@ def test_a_restore_sets_aside_what_was_there(admin: Admin, archive: Path, data: 
     assert [aside["id"] for aside in listed] == [done["aside"]]
     assert contents_of(Path(listed[0]["path"]) / "raft") == before
 
-    # aside-return brings it back, and sets the restored state aside in turn.
-    # not confirmed
+    # aside-return brings it back, and sets the restored state aside in turn. Without --yes, it is refused.
     assert admin("aside-return", done["aside"], "--data-dir", data).code == BadInput.exit_code
     returned = admin("aside-return", done["aside"], "--data-dir", data, "--yes", "--format", "json").json
     assert contents_of(data / "raft") == before

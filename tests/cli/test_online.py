@@ -90,7 +90,7 @@ def test_values_that_are_no_json(online: Admin) -> None:
     assert refused.code == BadInput.exit_code
     assert "quotes" in refused.err
     assert online("put", "t", "refused", "NaN").code == BadInput.exit_code
-    # It overflows a float.
+    # This number overflows a float.
     assert online("put", "t", "refused", '{"host_id": 9085e20999}').code == BadInput.exit_code
     assert online("get", "t", "refused").code == NotFound.exit_code
 

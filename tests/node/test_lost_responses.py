@@ -1,8 +1,7 @@
 """Bug 32: the leader dies between the commit and the response, and the client retries.
 
 A write in a session carries a serial number. The cluster remembers the response to each serial, and gives a
-retry the same response. `World` simulates the cluster, and a `endpoint` is a client's endpoint in its
-network.
+retry the same response. `World` simulates the cluster.
 """
 
 from __future__ import annotations

@@ -113,9 +113,9 @@ async def test_a_member_without_room_holds_the_merge_back_and_is_named(world, ro
 @pytest.mark.usefixtures("level_3")
 @simulated
 async def test_a_request_does_not_pin_its_inputs_when_a_publication_is_due(world):
-    await call_leader(
-        world, lambda node: node.snapshot()
-    )  # Otherwise the first table file would be published.
+    # Without a snapshot, the first table file would be published.
+    await call_leader(world, lambda node: node.snapshot())
+
     # Too short for an automatic publication.
     wait_s = 0.55 * world.leader().config.snapshot.publish_interval_s
     await asyncio.sleep(wait_s)

@@ -101,9 +101,8 @@ async def assert_idle(world):
 async def test_a_chosen_merge_is_installed_and_released_without_a_write(world, short):
     await write_files(world, FULL_TIER)
     await asyncio.sleep(2)
-    assert stored_size_ratios(world) == {
-        2 * compaction.FAN
-    }  # The merge has written its output beside its inputs.
+    # The merge has written its output beside its inputs.
+    assert stored_size_ratios(world) == {2 * compaction.FAN}
 
     await set_free_bytes(world.machines if short == "all" else [follower(world)], HARD_RESERVE // 10)
     await asyncio.sleep(SETTLE_S)
