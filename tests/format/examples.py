@@ -372,37 +372,13 @@ def _command_examples() -> dict[str, Example]:
     }
 
 
-def _examples() -> dict[str, Example]:
+def _log_examples() -> dict[str, Example]:
+    """Return the examples of a segment, a frame, and the entries that frames carry."""
     data_frame = FRAMES[1]
     segment_bytes = _write_segment((SEGMENT_HEADER, FRAMES))
     segment_parts = (*SEGMENT_PARTS, *(part for log_frame in FRAMES for part in _frame_parts(log_frame)))
 
-    index_bytes = len(TABLE) - len(table.MAGIC) - len(BLOCK) - len(FILTER) - table.FOOTER_BYTES
-    table_parts = (
-        (8, "magic"),
-        *BLOCK_PARTS,
-        (len(BLOCK) - 12, "stored: LZ4"),
-        (4, "crc"),
-        (len(FILTER) - 4, "prints"),
-        (index_bytes, "index"),
-        *FOOTER_PARTS,
-    )
-
-    # An Append is sent with the bytes of its frames, and received with the decoded frames.
-    append = Append(
-        term=2,
-        prev_index=1,
-        prev_term=2,
-        prev_chain=FRAMES[0].header.chain,
-        commit_index=1,
-        round=5,
-        last_index=3,
-    )
-    sent = _message_example(append, data_frame.data)
-    received = sent.value._replace(message=append._replace(frames=(data_frame,)))
-
     return {
-        # The log.
         "segment": Example(
             (SEGMENT_HEADER, FRAMES), segment_bytes, _read_segment, _write_segment, segment_parts
         ),
@@ -418,7 +394,23 @@ def _examples() -> dict[str, Example]:
         "archived": _special_example(Archived(4)),
         "break": _special_example(Break(5, 8, "disk lost")),
         "ended": _special_example(Ended(CHILD.timeline, "restored on n1")),
-        # Files.
+    }
+
+
+def _file_examples() -> dict[str, Example]:
+    """Return the examples of the other files, and of the records in them."""
+    index_bytes = len(TABLE) - len(table.MAGIC) - len(BLOCK) - len(FILTER) - table.FOOTER_BYTES
+    table_parts = (
+        (8, "magic"),
+        *BLOCK_PARTS,
+        (len(BLOCK) - 12, "stored: LZ4"),
+        (4, "crc"),
+        (len(FILTER) - 4, "prints"),
+        (index_bytes, "index"),
+        *FOOTER_PARTS,
+    )
+
+    return {
         "identity": _record_example(
             Identity(CLUSTER, TIMELINE, "n1", STORAGE), node_files.encode_identity, node_files.decode_identity
         ),
@@ -442,6 +434,25 @@ def _examples() -> dict[str, Example]:
             rpc.pack,
             ((len(table.content_bytes(ROWS.cut(1, 2))), ""),),
         ),
+    }
+
+
+def _network_examples() -> dict[str, Example]:
+    """Return the examples of Raft messages and RPC messages."""
+    # An Append is sent with the bytes of its frames, and received with the decoded frames.
+    append = Append(
+        term=2,
+        prev_index=1,
+        prev_term=2,
+        prev_chain=FRAMES[0].header.chain,
+        commit_index=1,
+        round=5,
+        last_index=3,
+    )
+    sent = _message_example(append, FRAMES[1].data)
+    received = sent.value._replace(message=append._replace(frames=(FRAMES[1],)))
+
+    return {
         # Raft messages.
         "vote_request": _message_example(
             VoteRequest(term=3, last_index=4, last_term=2, pre=False, transfer=False)
@@ -467,7 +478,7 @@ def _examples() -> dict[str, Example]:
     }
 
 
-EXAMPLES = _examples()
+EXAMPLES = _log_examples() | _file_examples() | _network_examples()
 
 
 def main() -> None:
