@@ -266,7 +266,7 @@ class Applications(logging.Handler):
 
 
 class _Connection(asyncio.Protocol):
-    """One application's control connection, which passes its requests to `Applications`."""
+    """One application's control connection, which passes its requests to `Applications` on the event loop."""
 
     def __init__(self, applications: Applications) -> None:
         self.identity = ""

@@ -22,6 +22,8 @@ class DirectoryGuard:
     A restart in any other directory would serve another store, most likely an empty one. The node can't be
     relied on to report the loss, because it may have been killed.
 
+    Only a supervisor thread changes the guard. The application's threads read `error`, without a lock.
+
     Attributes:
         stat: Identifies the directory. None until a node has run.
         has_log: Whether the directory is expected to contain a log.

@@ -45,6 +45,9 @@ _guards: dict[int, threading.RLock] = {}
 class OpenStore:
     """A store and its handles.
 
+    Any thread may use it. The attributes change under the directory's mutex, except that the garbage
+    collector can remove a handle at any time.
+
     Attributes:
         runner: Runs the store (sync/runner.py), and opens it at its first call.
         process: The id of the process that created it.

@@ -32,7 +32,8 @@ SUMMARIZE_CHANGES = HelperJob[SummarizeChangesRequest, SummarizeChangesResult]("
 class ChangeRoutes:
     """Serves summaries of changes, one at a time, and reports the progress of the running one.
 
-    An I/O thread removes the scratch files, because large ones would block the event loop.
+    Its state changes only on the event loop. An I/O thread reads the progress file, and removes the scratch
+    files, because large ones would block the loop.
     """
 
     def __init__(self, node: Node) -> None:

@@ -22,7 +22,7 @@ _to_json = json.JSONEncoder(ensure_ascii=False).encode
 
 
 class HttpCounters:
-    """Requests by (route, status), and the duration of requests by route."""
+    """Requests by (route, status), and the duration of requests by route. Used only on the event loop."""
 
     def __init__(self) -> None:
         self.requests: dict[tuple[str, int], int] = {}
