@@ -73,6 +73,9 @@ class Base(NamedTuple):
 class Findings:
     """What a probe found. The next probe takes it as its cache.
 
+    Only the probe that creates it changes it, in an I/O thread. Afterwards, the event loop and later probes
+    only read it.
+
     Attributes:
         start: The index of the base, or without one, where the timeline begins.
         segments: The last point of each segment after the base, by first index. None for a segment that is

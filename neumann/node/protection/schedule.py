@@ -211,7 +211,7 @@ class Schedule:
             return "repair", lambda: self._upload_again(segments)
         is_needed = self._monitor.corruption(view) or self._is_backup_requested
 
-        # If the last backup was never verified, doing that may save a new one.
+        # If the last backup was never verified, verifying it may make a new backup unnecessary.
         if not is_needed and base is not None and self.is_backup_due(view) and self._lacks_only_a_check(view):
             self.steps = [("expire", base.backup)]
             return "verify", lambda: self._verify(base.backup)

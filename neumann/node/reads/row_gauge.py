@@ -18,7 +18,7 @@ class RowSample(NamedTuple):
 
 
 class RowGauge:
-    """The count of the newest state that this node has counted."""
+    """The count of the newest state that this node has counted. Only the event loop touches it."""
 
     def __init__(self) -> None:
         self._newest: RowSample | None = None

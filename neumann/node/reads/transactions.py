@@ -18,7 +18,10 @@ _ROWS_PER_TURN = 1000
 
 
 class Transactions:
-    """Checks what transactions have read against this node's history."""
+    """Checks what transactions have read against this node's history.
+
+    It runs on the event loop. Its only state is the budget that concurrent checks share.
+    """
 
     def __init__(self, reads: LocalReads, get: GetRow) -> None:
         self._reads = reads

@@ -20,7 +20,7 @@ WAIT_S_MAX = 60.0
 
 
 class Slots:
-    """Limits the number of concurrent watchers. `key` is the limit in the configuration."""
+    """Limits the number of concurrent watchers, on the event loop. `key` is the limit's configuration key."""
 
     def __init__(self, limit: int, key: str) -> None:
         self._limit = limit
