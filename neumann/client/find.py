@@ -141,6 +141,8 @@ class Find:
 class PageReader:
     """Reads the stored rows of a search, each at most once. It does not continue after `close`.
 
+    Only one task or thread at a time may use it, or the `Find` around it.
+
     Attributes:
         unread: The part of the query that no page has covered yet.
         page_rows: The number of rows to request for the next page.

@@ -81,6 +81,7 @@ class Scan:
     """Reads a key range page by page. Each page is a consistent view, but the whole scan is not.
 
     The arguments are those of `Store.scan`. With a `lifetime`, the scan does not continue after `close`.
+    Only one task or thread at a time may read it.
     """
 
     def __init__(

@@ -38,7 +38,7 @@ class Bookmark:
     """Tracks how far the application has read a `find`, to compute its cursor.
 
     The `find` starts lazily, in two steps: `prepare` checks its arguments and builds the search, and `begin`
-    creates the pages of that search.
+    creates the pages of that search. Only the task or thread that iterates changes the bookmark.
 
     Attributes:
         place: The key and packed value of the last row that was produced, or None before the first.

@@ -14,6 +14,8 @@ from neumann.format import rpc
 class Cluster:
     """The addresses, identity and credentials that all connections of a client share.
 
+    All its threads and event loops read and change this, without a lock.
+
     Attributes:
         addresses: Where to look for the leader: the given addresses, and those of leaders found since.
         cluster_id: Pinned at the first response. Later greetings carry it, so another cluster refuses them.

@@ -65,8 +65,9 @@ class Dialer:
     async def hello(self, address: str, reasons: list[Reason], *, must_serve: bool = True) -> Hello | None:
         """Connect to a node and greet it. If it can't be reached, add to `reasons` and return None.
 
-        A refusal, such as WrongHistory, is raised. Without `must_serve`, a node that responds with
-        Unavailable counts as reached.
+        A refusal, such as WrongHistory, is raised, unless the IP address of a host name may be outdated
+        (rule 2 in host_name.py). Without `must_serve`, a node that responds with Unavailable counts as
+        reached.
         """
         self._check_open()
         if (name := self._host_name_of(address)) is not None:

@@ -35,7 +35,8 @@ class HostName:
     """Keeps the lookups of one name, and how the dials of its addresses have ended.
 
     `wait_s` is how long a dial may wait for a lookup. There is no lock, because a fork could inherit it held.
-    Instead, each change of the state is a single operation.
+    Instead, each change of a dict is a single operation. Racing threads may lose an update of `_timed_out`,
+    which only affects the order and the time limits of dials.
     """
 
     def __init__(self, host: str, wait_s: float) -> None:

@@ -33,7 +33,7 @@ _Match = tuple[bytes, str, Version]
 class Scan:
     """One scan of an attempt. Its span grows with each row that the function takes.
 
-    Call `next_page` and exhaust its iterator, until `is_done`.
+    Call `next_page` and exhaust its iterator, until `is_done`. Only one task or thread at a time may do so.
     """
 
     def __init__(
@@ -127,7 +127,7 @@ class Find:
     """One `find` of an attempt. What can conflict grows with each row that the function takes.
 
     Call `next_page` and exhaust its iterator, until `is_done`. With `is_count`, the function never gets the
-    rows, so they are not recorded as seen.
+    rows, so they are not recorded as seen. Only one task or thread at a time may use it.
     """
 
     def __init__(self, attempt: Attempt, search: Search, limit: int | None, is_count: bool = False) -> None:

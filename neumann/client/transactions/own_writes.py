@@ -45,7 +45,11 @@ class _Index:
 
 
 class TableWrites:
-    """The writes to one table. They stay sorted, so that a read pays only for those in its range."""
+    """The writes to one table. They stay sorted, so that a read pays only for those in its range.
+
+    The tasks of one run share it, and no method waits. The indexes and traits catch up with `_log` only when
+    they are read.
+    """
 
     def __init__(self) -> None:
         self._log: list[tuple[str, Write]] = []  # Every write with its key, oldest first.

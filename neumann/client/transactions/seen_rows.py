@@ -19,6 +19,8 @@ _ROW_OVERHEAD_BYTES = 350
 class SeenRows:
     """The rows that the function has seen in one run of a transaction.
 
+    The tasks of that run share it, and no method waits.
+
     Attributes:
         versions: The rows by table and key, without the transaction's later writes.
     """

@@ -134,7 +134,10 @@ def _is_unstable(part: Part, name: str, stored: dict[Any, Any], value: Any) -> b
 
 
 class _FactoryProbe:
-    """Finds out whether the default factory of a field returns different values."""
+    """Finds out whether the default factory of a field returns different values.
+
+    `_probe_of` caches it for all threads, without a lock. A race can at worst delay a warning.
+    """
 
     def __init__(self, field: schema.Field) -> None:
         assert field.factory is not None

@@ -42,7 +42,10 @@ def scratch_errors() -> Iterator[None]:
 
 
 class Spool:
-    """Tables in a private SQLite file, which has no name and so never outlives the process."""
+    """Tables in a private SQLite file, which has no name and so never outlives the process.
+
+    A spool may pass from one thread to another, but only one at a time may use it.
+    """
 
     def __init__(self, schema: str) -> None:
         self._db = sqlite3.connect("", check_same_thread=False)  # another thread may consume the result
