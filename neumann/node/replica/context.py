@@ -40,8 +40,10 @@ class IoThreads(NamedTuple):
     """The replica's worker threads, with their main work.
 
     Attributes:
-        wal: Writes the log and the vote. No other thread does.
-        io: Writes manifests and published snapshots. No other thread does.
+        wal: Writes the log and the vote. No other thread does, except that a node without an RPC port may
+            append on the event loop while this thread is idle (durability.py).
+        io: Writes manifests and published snapshots. Only the scrub and the repair also write there, from
+            their own threads, to replace corrupt files.
         read: Reads the rows and frames that are not in memory.
         send: Reads the log for followers that are far behind.
         mark: Writes the sync mark (sync_mark.py).

@@ -78,7 +78,7 @@ class Metrics:
         self.index_builds = 0
         self.index_failures = 0
         self.usage = Usage(0, 0, 0, 0, 0)
-        """The last result of `usage_of`."""
+        """The last result of `usage_of`. An I/O thread may replace it too (files/space.py)."""
 
         # Integrity and backups.
         self.divergence = 0
