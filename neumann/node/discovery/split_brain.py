@@ -15,7 +15,8 @@ such *round*, the first row that applies decides. fencing.py has the exact rule 
     none of these                                                       serves
 
 Only timelines that have a leader and are not fenced count. A lower one that cannot report its log (releases
-up to 0.14.0) may count as active. The rows that withhold service last for some rounds without a response.
+up to 0.14.0) may count as active. If the nodes behind a "does not serve" stop responding, the leader still
+waits for some rounds before it serves.
 
 A follower relies on its leader, and serves once it knows one.
 
@@ -72,7 +73,8 @@ class TimelineGuard:
         self._as_higher = HigherSide(formation, self._prober)
         self._view = TimelineView(formation, self._prober, self._as_higher)
 
-        # The replica and the Raft term to which the evidence and `_is_ending` belong.
+        # The replica and the Raft term to which `_is_ending` and most of the evidence belong. What serves to
+        # recognize a restored copy of a member outlasts the term.
         self._leadership: tuple[Replica, int] | None = None
         self._is_ending = False
 

@@ -64,7 +64,8 @@ class Host:
     """The owner of a data directory and of the replica in it.
 
     It is used on the node's event loop, and runs blocking disk work on `io_thread`. Other code reads its
-    attributes, but changes them only through its methods.
+    attributes, but changes them only through its methods. Threads of neumann.sync read `replica` too, for
+    `direct.read_now`.
 
     Attributes:
         replica: The open replica, if any. It may be another one after each `await`.

@@ -57,7 +57,7 @@ class Attempt(Enum):
 class Starter:
     """Carries out the decisions of discovery/decision.py, on the node's event loop.
 
-    At most one background task probes the peers, and it holds `Host.transition` while it acts.
+    It has at most one background task, which probes the peers, and holds `Host.transition` while it acts.
 
     Attributes:
         reports: What the peers reported at the last probe without a leader.
