@@ -98,6 +98,7 @@ class SyncRows(Generator[R, None, None]):
     __class__ = GeneratorType  # type: ignore[assignment]
 
     def __init__(self, rows: Iterator[R]) -> None:
+        # As with any generator, only one thread at a time may iterate, so no lock guards this state.
         self._rows = rows
         self._peeked: list[R] = []  # The row that a truth test has read ahead, if any.
 

@@ -74,7 +74,8 @@ class NeumannJobStore(BaseJobStore):  # type: ignore[misc]
         """The due jobs that this thread is starting, by id. APScheduler begins a wakeup with `get_due_jobs`,
         records each run with `update_job` or `remove_job`, and ends with `get_next_run_time`."""
         self._unloadable: dict[str, int] = {}
-        """The revision of each job that this process has failed to load, by id."""
+        """The revision of each job that this process has failed to load, by id. The scheduler's thread and
+        the application's threads share it."""
 
     def lookup_job(self, job_id: str) -> Job | None:
         row = self._db.get(self._table, key("job", job_id))
