@@ -62,8 +62,8 @@ class Job(Generic[V]):
 class Claim:
     """The rows by which one delivery holds its job.
 
-    The store's event loop reads the two flags, and the application's threads and tasks set them. Neither
-    flag returns to False, so there is no lock.
+    The store's event loop and the application's threads share the two flags. Neither flag returns to False,
+    so there is no lock.
 
     Attributes:
         timer_key: The key of the row in `DUE` that makes a worker check on this delivery.

@@ -164,7 +164,7 @@ class Expiry:
         """Whether the note, the table or overdue records are being read. `check` then starts nothing."""
         self._is_portless = not (context.config.node.listen or context.config.node.admin_listen)
         self._has_failed = False
-        """Whether a read of the table has ever failed. `catch_up` then gives up."""
+        """Whether a read of the table or of overdue records has ever failed. `catch_up` then gives up."""
         self._note_file = NoteFile(context, history) if self._is_portless else None
         self._has_tried_note = False
 
