@@ -102,9 +102,14 @@ def test_a_start_lists_the_old_log_at_most_four_times(tmp_path):
 
         This stops at the first new backup, whose verification lists the log too and may overtake
         `wait_protected`.
+
+        If the node deletes a part that a reader has listed but not yet read, the reader lists the log again
+        (backup/archive/parts.py). That depends on timing, so each request for a missing part allows one more
+        listing.
         """
         if set(tmp_path.glob("bucket/snapshots/*")) == backups:
-            listings.append(bucket.listed[f"wal/{old_segment.name}"])
+            missed_parts = sum(count for key, count in bucket.misses.items() if key.endswith(names.PART))
+            listings.append(bucket.listed[f"wal/{old_segment.name}"] - missed_parts)
         return False
 
     with serving(tmp_path / "bucket") as bucket, environment(bucket.environ):
@@ -114,4 +119,4 @@ def test_a_start_lists_the_old_log_at_most_four_times(tmp_path):
             db.put(TABLE, "new", 1)
             db.wait_protected(timeout_s=120)
 
-    assert 0 < max(listings) <= 4
+    assert 0 < max(listings) <= 4, f"the requests for missing keys were {bucket.misses}"

@@ -41,6 +41,7 @@ class Bucket(ThreadingHTTPServer):
         bytes_per_s: The bandwidth of the link that all response bodies share, or 0 for no limit.
         methods: The requests by their HTTP method. A listing is a GET.
         downloads: The number of GET requests for each key.
+        misses: For each key, how many GET and HEAD requests did not find it.
         listed: How many listings have shown each key.
         arrivals_s: When each request arrived, by `time.monotonic`.
         pages: How many of the `requests` were listings.
@@ -68,6 +69,7 @@ class Bucket(ThreadingHTTPServer):
 
         # The counters.
         self.downloads: Counter[str] = Counter()
+        self.misses: Counter[str] = Counter()
         self.listed: Counter[str] = Counter()
         self.methods: Counter[str] = Counter()
         self.arrivals_s: list[float] = []
@@ -79,6 +81,7 @@ class Bucket(ThreadingHTTPServer):
     def reset(self) -> None:
         """Reset the counters, and keep the objects and the faults."""
         self.downloads.clear()
+        self.misses.clear()
         self.listed.clear()
         self.methods.clear()
         self.arrivals_s.clear()
@@ -255,6 +258,7 @@ class _Handler(BaseHTTPRequestHandler):
         bucket = self.server
         path = bucket.root / key
         if not path.is_file():
+            bucket.misses[key] += 1
             return _error(404, "NoSuchKey")
         headers = {"ETag": _etag(path.stat()), "Last-Modified": self.date_time_string(path.stat().st_mtime)}
 
