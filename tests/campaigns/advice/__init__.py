@@ -7,6 +7,7 @@ remedies are run in order, all at once, or much too late. `scripts/campaign advi
     steps.py        parses a remedy into the operator's steps
     simulated.py    random dead ends of whole nodes in the simulation (tests/sim)
     real.py         random dead ends of real servers, with the real neumann-admin
+    decoy.py        the default server beside them, which no remedy may reach
     stray.py        simulated and real: a `rejoin` beside a node that has started without `peers`
     fenced.py       simulated and real: a restore without `rejoin` on the other nodes
     rules.py        what no remedy may say

@@ -3,7 +3,7 @@
 Each seed is one such "dead end"; __init__.py explains the campaign.
 
     scripts/campaign advice --dead-ends 3000 --seed 1    # simulated
-    scripts/campaign advice --real 40                    # real servers on loopback
+    scripts/campaign advice --real 40                    # real servers, in a private network namespace
 """
 
 from __future__ import annotations
@@ -15,10 +15,12 @@ import time
 from collections import Counter
 from pathlib import Path
 
+from tests.campaigns.advice.decoy import running_decoy
 from tests.campaigns.advice.fenced import Fenced, RealFenced
 from tests.campaigns.advice.real import RealDeadEnd
 from tests.campaigns.advice.simulated import DeadEnd, Outcome
 from tests.campaigns.advice.stray import RealStray, Stray
+from tests.support.awkward import allows_namespaces, enter_namespaces, start_loopback
 from tests.support.environment import isolate
 
 SERVE_SHARE_MIN = 0.95
@@ -34,8 +36,11 @@ def _run_seed(seed: int, *, is_real: bool) -> Outcome:
     simulated, real = SCENES.get(seed % SCENE_EVERY, (DeadEnd, RealDeadEnd))
     if not is_real:
         return simulated(seed).run()
-    with tempfile.TemporaryDirectory(prefix="neumann-advice-") as root:
-        return real(seed, Path(root)).run()
+    with (
+        tempfile.TemporaryDirectory(prefix="neumann-advice-") as root,
+        running_decoy(Path(root), has_default_ports=True) as decoy,
+    ):
+        return real(seed, Path(root), decoy).run()
 
 
 def main() -> int:
@@ -46,6 +51,12 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1, metavar="S", help="the first one")
     parser.add_argument("--story", action="store_true", help="print all that was said and typed")
     arguments = parser.parse_args()
+
+    if arguments.real:
+        if not allows_namespaces():
+            parser.error("--real needs a network namespace for the default ports; run it as root")
+        enter_namespaces()
+        start_loopback()
 
     counts: Counter[str] = Counter()
     began_s = time.monotonic()

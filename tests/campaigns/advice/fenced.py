@@ -12,11 +12,12 @@ from __future__ import annotations
 import asyncio
 import time
 
-from tests.campaigns.advice.real import RealDeadEnd, lasting_faults
+from tests.campaigns.advice.real import RealDeadEnd, config_option, lasting_faults
 from tests.campaigns.advice.rules import faults_beside_fenced
 from tests.campaigns.advice.simulated import LIMIT_S, DeadEnd, Outcome
 from tests.campaigns.advice.steps import Step
 from tests.campaigns.advice.stray import NODES
+from tests.support.cluster import Member
 
 DOWNTIME_S = 2.0
 REJOIN = Step("type", (), "rejoin")
@@ -81,9 +82,9 @@ class RealFenced(RealDeadEnd):
             old = [member for member in cluster.members if member is not restored]
             cluster.stop()
             time.sleep(DOWNTIME_S)
-            self._do_step(_restore_step(repo, restored.data), restored)
+            self._do_own_step(_restore_step(repo, restored.data), restored)
             if self.random.random() < 0.3:
-                self._do_step(REJOIN, old.pop())
+                self._do_own_step(REJOIN, old.pop())
 
             # Start all, and check what the restored node advises.
             for member in cluster.members:
@@ -96,3 +97,7 @@ class RealFenced(RealDeadEnd):
             serves = self._follow_remedies()
             missing = len(self.written.keys() - self._read_keys()) if serves else 0
             return self._outcome(serves, missing, given_up=missing)
+
+    def _do_own_step(self, step: Step, member: Member) -> None:
+        """Run a command that no remedy has printed, so the operator must name the node."""
+        self._do_step(step._replace(words=f"{step.words} {config_option(member)}"), member)

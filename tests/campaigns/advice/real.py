@@ -3,11 +3,15 @@
 A "dead end" is a cluster that cannot serve after a disaster, and a "remedy" is the line of instructions that
 a node then prints. The disasters are like those in simulated.py. But here the real neumann-admin runs
 in a shell, with its real locks, exit codes and files. `scripts/campaign advice --real N` runs this.
+
+The servers have their own configuration files, ports and paths. The shell's default server is a decoy
+(decoy.py), so a printed command works only if it names its node.
 """
 
 from __future__ import annotations
 
 import re
+import shlex
 import shutil
 import time
 import tomllib
@@ -16,6 +20,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from tests.campaigns.advice.decoy import Decoy
 from tests.campaigns.advice.rules import needless_starts
 from tests.campaigns.advice.simulated import Outcome
 from tests.campaigns.advice.steps import Step, parse_remedy
@@ -55,6 +60,11 @@ class _Complaint(NamedTuple):
 _STARTING = _Complaint("it starts")
 
 
+def config_option(member: Member) -> str:
+    """Return the option with which the operator directs a command at this member."""
+    return shlex.join(["--config", str(member.config)])
+
+
 def lasting_faults(find_faults: Callable[[], list[str]]) -> list[str]:
     """Return the faults that persist for `LASTING_S`. A node may not have probed a new peer yet."""
     deadline = time.monotonic() + LASTING_S
@@ -73,7 +83,8 @@ class RealDeadEnd:
         story: All that happened, for the reader of a failure.
     """
 
-    def __init__(self, seed: int, root: Path) -> None:
+    def __init__(self, seed: int, root: Path, decoy: Decoy) -> None:
+        self.decoy = decoy
         self.random = Random(f"real/{seed}")
         archive = root / "archive"
         sections = dict(SECTIONS)
@@ -129,6 +140,7 @@ class RealDeadEnd:
         return any(index in indexes for indexes in self.announced_losses)
 
     def _outcome(self, serves: bool, missing: int, given_up: int, *, lost_quorum: bool = False) -> Outcome:
+        self.misleading += [f"a command has changed the decoy's {part}" for part in self.decoy.changes()]
         return Outcome(
             serves=serves,
             refused=tuple(dict.fromkeys(self.refused)),
@@ -208,7 +220,8 @@ class RealDeadEnd:
         """Start a recovery command, and kill it at a random time."""
         words = self.random.choice(["rejoin", "init-cluster --bootstrap --new-timeline"])
         after_s = self.random.uniform(0.3, 1.5)
-        ended = self._shell(f"timeout -s KILL {after_s:.2f} neumann-admin {words} --yes", member)
+        command = f"neumann-admin {words} {config_option(member)} --yes"
+        ended = self._shell(f"timeout -s KILL {after_s:.2f} {command}")
         self.story.append(f"$ {words}   (on {member.id}, killed after {after_s:.2f} s: {ended.code})")
 
     def _change_addresses(self, moved: list[Member]) -> None:
@@ -330,8 +343,11 @@ class RealDeadEnd:
         elif step.action == "stop" and member.process is not None:
             member.stop()
         elif step.action == "type":
-            yes = "" if step.words.startswith("member-") else " --yes"  # The operator confirms any prompt.
-            ended = self._shell(f"neumann-admin {step.words}{yes}", member)
+            # The operator fills in the placeholder of a node that has not reported its options, and confirms
+            # any prompt.
+            words = step.words.replace("--config FILE", config_option(member))
+            yes = "" if words.startswith("member-") else " --yes"
+            ended = self._shell(f"neumann-admin {words}{yes}")
             output = (ended.out + ended.err).strip().replace("\n", " | ")
             self.story.append(f"$ neumann-admin {step.words}   (on {member.id}) -> {ended.code}: {output}")
             if ended.code:
@@ -346,8 +362,8 @@ class RealDeadEnd:
                 here.stop()
             here.start("--bootstrap")
 
-    def _shell(self, line: str, member: Member) -> CommandResult:
-        return run(["bash", "-c", line], {**member.environ, "PATH": f"{BIN}:/usr/bin:/bin"})
+    def _shell(self, line: str) -> CommandResult:
+        return run(["bash", "-c", line], {**self.decoy.environ, "PATH": f"{BIN}:/usr/bin:/bin"})
 
     def _read_keys(self) -> set[str]:
         return {row["key"] for row in self.cluster.leader().must_request("GET", "/kv/t?limit=1000")["rows"]}

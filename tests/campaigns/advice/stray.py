@@ -17,7 +17,7 @@ from random import Random
 from typing import NamedTuple
 
 from neumann.config import BackupConfig, Config
-from tests.campaigns.advice.real import RealDeadEnd
+from tests.campaigns.advice.real import RealDeadEnd, config_option
 from tests.campaigns.advice.simulated import LIMIT_S, DeadEnd, Outcome
 from tests.campaigns.advice.steps import Step
 from tests.sim.machine import Machine
@@ -139,7 +139,7 @@ class RealStray(RealDeadEnd):
             stray.must_request("GET", "/health")
 
             # The `rejoin` must not cost the members their quorum.
-            ended = self._shell("neumann-admin rejoin --yes", cluster[scene.leaving])
+            ended = self._shell(f"neumann-admin rejoin {config_option(cluster[scene.leaving])} --yes")
             self.story.append(f"$ neumann-admin rejoin   (on {scene.leaving}) -> {ended}")
             for name in scene.stopped:
                 cluster[name].start("--bootstrap")
