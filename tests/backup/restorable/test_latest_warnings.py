@@ -127,6 +127,20 @@ def test_it_warns_of_later_writes_on_any_timeline_of_the_lineage(months, newest,
     assert not restore(newest, newest.id), "a backup that is named by its id needs no warning"
 
 
+def test_the_advice_holds_after_the_restore(months, newest, restore, monkeypatch):
+    """Bug: it was `--until latest`, which by then meant the timeline that lacks those writes."""
+    archive_a_write(months.cluster)
+    last_write = months.cluster.log.last.index - 1  # The seal follows it.
+    [warning] = restore(newest)
+    roll_back(months, newest.index)
+
+    advice = warning[warning.index(ADVICE) :].split()
+    words = "restore", *advice, "--repo", months.path, "--to", months.root / "advised", "--format", "json"
+
+    assert run_admin(words, {}, monkeypatch).json["plan"]["cut"]["timeline"] == advice[-1]
+    assert run_admin(words, {}, monkeypatch).json["restored"]["index"] >= last_write
+
+
 def test_it_does_not_advise_writes_that_a_restore_has_dropped(months, newest, restore):
     archive_a_write(months.cluster)
     roll_back(months, newest.index)
