@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+import threading
 from collections import Counter
 
 import pytest
@@ -25,7 +26,7 @@ from neumann.format.command import BATCH, DELETE, EXPIRY_TABLE, LOCK_TABLE, PUT,
 from neumann.format.frame import Kind
 from neumann.format.times import time_text
 from tests.backup.restore.branches import Branches
-from tests.backup.restore.restoring import DISK, plan, run_restore
+from tests.backup.restore.restoring import DISK, plan, restore_options, run_restore
 from tests.support.aged_repository import add_part, time_of, write_aged
 from tests.support.bucket import LOCATION, serving
 from tests.support.cli import run_admin
@@ -119,7 +120,9 @@ def test_the_printed_numbers_match_a_model(tmp_path, writes, seed):
         lost = current - kept
         ops = Counter(op for entry in lost for op in writes[entry][1])
 
-        summary = summarize(plan_restore(make_env(DISK), family.request(target, timeline, f"{tmp_path}/to")))
+        summary = summarize(
+            DISK, plan_restore(make_env(DISK), family.request(target, timeline, f"{tmp_path}/to"))
+        )
         text = "\n".join(plan_lines(summary))
 
         assert not summary.later.unread, text
@@ -151,7 +154,7 @@ def test_sessions_locks_and_expiry_are_not_writes(tmp_path):
     first = cluster.write(Kind.DATA, [command.encode_batch(expiring_put)])
     end = cluster.seal()
 
-    later = count_later_writes(plan(cluster, parse_target(until_index=kept.last)))
+    later = count_later_writes(DISK, plan(cluster, parse_target(until_index=kept.last)))
 
     assert later.first == (first.last, first.time_ns, "put t/a")
     assert (later.puts, later.deletes, later.unread) == (1, 0, [])
@@ -239,7 +242,76 @@ def test_latest_reads_nothing(tmp_path):
     planned = plan(cluster, LATEST)
     shutil.rmtree(cluster.archive)
 
-    assert not count_later_writes(planned).unread
+    assert not count_later_writes(DISK, planned).unread
+
+
+# --- the log that is not archived ----------------------------------------------------------------
+
+
+@pytest.fixture
+def mistaken(tmp_path):
+    """A node that has archived one put after index 1, and has since sealed no segment."""
+    cluster = Cluster.fresh(DISK, str(tmp_path))
+    cluster.put("kept", 1)
+    cluster.put("archived", 1)
+    cluster.seal()
+    return cluster
+
+
+def plan_rollback(cluster, to=""):
+    """Plan a restore to index 1, which replaces the node's directory unless `to` is given."""
+    options = restore_options(parse_target(until_index=1), cluster, to).replace(data_dir=cluster.root)
+    return plan_restore(make_env(DISK), options)
+
+
+def count_after_first_put(cluster, to=""):
+    return count_later_writes(DISK, plan_rollback(cluster, to))
+
+
+@pytest.mark.parametrize("loss", ["nothing", "store", "pruned log"])
+def test_writes_that_the_archive_lacks_make_the_count_a_minimum(mistaken, loss):
+    """Bug: the plan said "in all", and left out the writes that only the replaced directory had."""
+    archived = segment_files(mistaken.archive)
+    mistaken.put("unarchived", 1)
+    mistaken.seal()
+    mistaken.seal()
+    for path in set(segment_files(mistaken.archive)) - set(archived):
+        path.unlink()
+    if loss == "store":
+        shutil.rmtree(mistaken.paths.store)
+    elif loss == "pruned log":
+        for path in segment_files(mistaken.paths.wal)[:2]:
+            path.unlink()
+
+    summary = summarize(DISK, plan_rollback(mistaken))
+
+    assert summary.later.puts == 1
+    [reason] = summary.later.unread
+    assert mistaken.root in reason
+    assert "at least: 1 row" in "\n".join(plan_lines(summary))
+
+
+def test_an_unarchived_marker_leaves_the_count_exact(mistaken):
+    mistaken.pause()
+    assert not count_after_first_put(mistaken).unread
+
+
+def test_a_restore_to_another_directory_discards_nothing_of_the_log(mistaken, tmp_path):
+    mistaken.put("unarchived", 1)
+
+    assert count_after_first_put(mistaken).unread
+    assert not count_after_first_put(mistaken, to=f"{tmp_path}/to").unread
+
+
+def test_a_hung_read_of_the_directory_ends_with_the_time_limit(mistaken, monkeypatch):
+    released = threading.Event()
+    monkeypatch.setattr(later_writes, "SECONDS_MAX", 0.2)
+    monkeypatch.setattr(later_writes, "load_newest", lambda *_: released.wait())
+
+    later = count_after_first_put(mistaken)
+    released.set()
+
+    assert later.unread == ["counting stops after 0.2 s"]
 
 
 # --- remote and hung repositories ----------------------------------------------------------------
