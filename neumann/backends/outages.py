@@ -6,7 +6,6 @@ report a failure soon. It also suits a store that has never answered, whose addr
 
 from __future__ import annotations
 
-import logging
 import threading
 import time
 from collections.abc import Callable
@@ -14,12 +13,13 @@ from contextvars import ContextVar
 from typing import TypeVar
 
 from neumann.backends.activity import note_retry
+from neumann.env.loggers import get_logger
 from neumann.errors import Unavailable
 
 OUTAGE_S = 60.0
 _FIRST_PAUSE_S, _PAUSE_S_MAX = 0.25, 4.0
 _LOG_INTERVAL_S = 10.0
-_log = logging.getLogger("neumann.s3")
+_log = get_logger("neumann.s3")
 T = TypeVar("T")
 
 abandoned: ContextVar[threading.Event] = ContextVar("abandoned")

@@ -7,7 +7,6 @@ is replaced atomically, and nothing is deleted: the mark may come from reads tha
 from __future__ import annotations
 
 import contextlib
-import logging
 import posixpath
 from collections import defaultdict
 from collections.abc import Callable
@@ -16,12 +15,13 @@ from neumann.backup import damage
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.tables import BackupTables, Moved, copy_table
 from neumann.env.interfaces import Openable
+from neumann.env.loggers import get_logger
 from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.format.manifest import TableRef
 from neumann.storage.store.table_reader import Table
 
-_log = logging.getLogger("neumann.backup")
+_log = get_logger("neumann.backup")
 Original = tuple[Openable, TableRef]
 """A table file that can replace a corrupt one, and what opens it by its name."""
 

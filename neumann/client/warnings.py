@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import logging
+from neumann.env.loggers import get_logger
 
-log = logging.getLogger("neumann.client")
+log = get_logger("neumann.client")
 _SUBJECTS_MAX = 1000
 """The most warnings with one message. Names of tables and fields may come from data, and so be unlimited."""
 

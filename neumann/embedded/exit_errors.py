@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 
+from neumann.env.loggers import get_logger
 from neumann.errors import NeumannError
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 def attempt(location: str, work: Callable[[], None]) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import os
 import socket
 from collections.abc import Awaitable, Callable, Iterator
@@ -16,8 +15,9 @@ from typing import NamedTuple
 
 from neumann.env import local
 from neumann.env.io_thread import RealIoThread
+from neumann.env.loggers import get_logger
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 Handler = Callable[[socket.socket], Awaitable[object]]
 _CHECK_S = 0.25

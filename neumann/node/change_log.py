@@ -7,18 +7,18 @@ does not depend on it.
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 from collections.abc import Awaitable, Callable
 from logging import INFO, WARNING
 
+from neumann.env.loggers import get_logger
 from neumann.format.status import Problem, ProtectionStatus
 from neumann.node.lifecycle.host import Host
 from neumann.node.replica.replica import Replica
 from neumann.node.status.members import heard_lately
 from neumann.node.status.verdict import protection_status, verdict
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _SAMPLE_S = 1.0
 _PROBE_S = 1.0

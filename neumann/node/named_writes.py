@@ -12,9 +12,9 @@ without one.
 from __future__ import annotations
 
 import asyncio
-import logging
 from dataclasses import dataclass
 
+from neumann.env.loggers import get_logger
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, TooLarge, Unavailable
 from neumann.format import command, validation
 from neumann.format.command import Command
@@ -39,7 +39,7 @@ _OPENING_ATTEMPTS = 2
 """The first attempt may have been under way when its leader failed."""
 _REFUSED_BY_SESSION = (Outcome.SESSION_EXPIRED, Outcome.SERIAL_FORGOTTEN)
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 
 @dataclass(slots=True)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Iterable, Mapping
 from itertools import islice
 
-log = logging.getLogger("neumann.server.access")
+from neumann.env.loggers import get_logger
+
+log = get_logger("neumann.server.access")
 
 PORTS = ("http", "rpc")
 REASONS = ("missing", "invalid", "expired", "forbidden", "tls")

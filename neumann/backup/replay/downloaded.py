@@ -8,7 +8,6 @@ reads everything from the repository.
 from __future__ import annotations
 
 import contextlib
-import logging
 import posixpath
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -17,13 +16,14 @@ from neumann.backends.router import Backends, entry_of
 from neumann.backup.replay.download import Original, locate
 from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import Disk
+from neumann.env.loggers import get_logger
 from neumann.errors import Corrupt
 from neumann.format import names
 from neumann.format.manifest import Manifest, TableRef
 from neumann.format.names import Paths
 from neumann.format.node_files import decode_note, encode_note
 
-_log = logging.getLogger("neumann.restore")
+_log = get_logger("neumann.restore")
 
 
 class _Note(NamedTuple):

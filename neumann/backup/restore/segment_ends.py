@@ -9,7 +9,6 @@ that record, and the probe gives up if it would have to read too many segments.
 
 from __future__ import annotations
 
-import logging
 import posixpath
 from collections.abc import Callable
 from itertools import groupby
@@ -19,11 +18,12 @@ from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp, is_cache_listed
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.plan import Plan
+from neumann.env.loggers import get_logger
 from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.format.ids import Timeline
 
-_log = logging.getLogger("neumann.restore")
+_log = get_logger("neumann.restore")
 _UNRECORDED_MAX = 16
 """A leader's record usually lacks its last few segments. The node reads that many itself."""
 

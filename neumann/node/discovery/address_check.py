@@ -7,15 +7,15 @@ Both are only warnings, because a proxy may forward the connections.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 
 from neumann.config import NodeConfig, is_loopback, split_address
 from neumann.env.interfaces import Locality
+from neumann.env.loggers import get_logger
 from neumann.format.status import Problem
 from neumann.node.discovery.quorum_loss import Advice
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 LISTEN = "listen"  # the `Problem.step` of these mistakes
 Locate = Callable[[str], Awaitable[Locality]]  # resolves an address, and returns where it leads

@@ -8,10 +8,10 @@ that its `peers` lacks. The prober then learns its timeline, but not the history
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
+from neumann.env.loggers import get_logger
 from neumann.errors import NeumannError
 from neumann.format import rpc
 from neumann.format.ids import Timeline
@@ -23,7 +23,7 @@ from neumann.node.replica.replica import Replica
 if TYPE_CHECKING:
     from neumann.format.data_replies import HelloReply
 
-log = logging.getLogger("neumann.node.discovery.split_brain")
+log = get_logger("neumann.node.discovery.split_brain")
 
 CALL_TIMEOUT_S = 1.0
 _HELLO_TIMEOUT_S = 2.0

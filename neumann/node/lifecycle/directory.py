@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -23,13 +22,14 @@ from typing import Any, cast
 from neumann.env import Clock, Disk, IoThread
 from neumann.env.files import FREE_SPACE, is_full
 from neumann.env.interfaces import Lock
+from neumann.env.loggers import get_logger
 from neumann.errors import DiskFull, InUse, RefusedByState, StorageFailed, directory_lost
 from neumann.format import names
 from neumann.format.names import Paths
 from neumann.node.replica.replica import Replica
 from neumann.storage.wal import Log, Synced
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _CHECK_S = 0.5
 _OVERDUE_NS = 1_500_000_000

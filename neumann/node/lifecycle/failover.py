@@ -7,13 +7,13 @@ network nothing is closed, and the election timeout decides.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 
+from neumann.env.loggers import get_logger
 from neumann.errors import NeumannError, OutcomeUnknown
 from neumann.node.replica.replica import Replica
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _CALLS = 3
 """A call is repeated if its connection breaks: it may have been closed together with the leader's."""

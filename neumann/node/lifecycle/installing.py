@@ -7,9 +7,9 @@ replica is closed, the snapshot is put in place (snapshot/install.py), and the r
 from __future__ import annotations
 
 import asyncio
-import logging
 
 from neumann.env.files import is_full
+from neumann.env.loggers import get_logger
 from neumann.errors import FormatTooNew, NeumannError, Unavailable
 from neumann.format.message import SnapshotOffer
 from neumann.node.lifecycle.host import Host
@@ -17,7 +17,7 @@ from neumann.node.lifecycle.starter import Attempt, Starter
 from neumann.node.replica.replica import Replica
 from neumann.storage.snapshot import install
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 _INSTALL_AGAIN_S = 1.0
 

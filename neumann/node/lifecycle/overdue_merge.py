@@ -8,15 +8,15 @@ waited for a large merge would stall the writes.
 from __future__ import annotations
 
 import asyncio
-import logging
 
+from neumann.env.loggers import get_logger
 from neumann.errors import DiskFull
 from neumann.format.special import Publish
 from neumann.node.replica.replica import Replica
 from neumann.remedy import admin_command
 from neumann.storage.store import compaction
 
-log = logging.getLogger("neumann.replica.snapshots")
+log = get_logger("neumann.replica.snapshots")
 
 WAIT_S_MAX = 15.0
 """Together with the last upload and backup, this fits into the minute that `close` allows."""

@@ -11,18 +11,18 @@ be killed if the mount hangs.
 from __future__ import annotations
 
 import asyncio
-import logging
 import shlex
 
 from neumann.backup.archive import copy_command
 from neumann.backup.archive.command import substitute
 from neumann.config import Config
+from neumann.env.loggers import get_logger
 from neumann.format import names
 from neumann.format.backup_setup import MISSING, UNCHECKED, UNRESPONSIVE, UNWRITABLE
 from neumann.node.node import Node
 from neumann.node.replica.replica import Replica
 
-_log = logging.getLogger("neumann.protection")
+_log = get_logger("neumann.protection")
 _TICK_S = 1.0
 _INTERVAL_S_MIN = 10.0
 _INTERVAL_S_MAX = 30.0

@@ -11,17 +11,17 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
 from functools import partial
 from typing import Any
 
+from neumann.env.loggers import get_logger
 from neumann.errors import NeumannError
 from neumann.format.helper_messages import ListBackupsRequest
 from neumann.node.node import Node
 from neumann.node.protection import helper_jobs
 from neumann.node.protection.hedging import Calls
 
-_log = logging.getLogger("neumann.protection")
+_log = get_logger("neumann.protection")
 _FRESH_S = 5.0
 """How long a result is reused."""
 _PATIENCE_S = 10.0

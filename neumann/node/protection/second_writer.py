@@ -6,19 +6,19 @@ knows which.
 
 from __future__ import annotations
 
-import logging
 from functools import partial
 
 from neumann.backends.base import Backend
 from neumann.backup.archive import writer
 from neumann.backup.standing import COPY
+from neumann.env.loggers import get_logger
 from neumann.errors import NeumannError, WrongHistory
 from neumann.node.protection import seen_rivals
 from neumann.node.protection.hedging import Calls
 from neumann.node.replica.replica import Replica
 from neumann.remedy import repository_options
 
-_log = logging.getLogger("neumann.protection")
+_log = get_logger("neumann.protection")
 _PATIENCE_S = 20.0
 
 

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import asyncio
 import heapq
-import logging
 import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeVar
 
+from neumann.env.loggers import get_logger
 from neumann.format.job_states import STATES, JobCounts
 from neumann.format.times import NS_PER_S
 from neumann.node.lifecycle.host import Host
@@ -23,7 +23,7 @@ from neumann.node.replica.replica import Replica
 from neumann.storage.store.job_counts import Tally, count_jobs, tally_jobs
 from neumann.storage.store.view import View
 
-log = logging.getLogger(__name__)
+log = get_logger(__name__)
 
 T = TypeVar("T")
 

@@ -14,11 +14,11 @@ has only log times, so it does not depend on the clock at the time when it was w
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import partial
 
 from neumann.env.files import read_file
+from neumann.env.loggers import get_logger
 from neumann.errors import Corrupt, FormatTooNew
 from neumann.format import names
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
@@ -29,7 +29,7 @@ from neumann.storage.store.merge import BLOCKS_PER_READ
 from neumann.storage.store.table_reader import Table
 from neumann.storage.store.view import View
 
-log = logging.getLogger("neumann.replica.expiry_note")
+log = get_logger("neumann.replica.expiry_note")
 
 _KEY_RANGE = row_key(EXPIRY_TABLE, ""), table_end(EXPIRY_TABLE)
 

@@ -7,13 +7,13 @@ results for these ids. This module also has `end_all`, which closes several thin
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Protocol
 
+from neumann.env.loggers import get_logger
 from neumann.errors import NeumannError
 
-log = logging.getLogger("neumann.replica.responses")
+log = get_logger("neumann.replica.responses")
 
 Version = tuple[bytes | None, int, int]
 """(packed value or None, revision, time_ns): a row as the store holds it."""

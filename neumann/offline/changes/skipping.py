@@ -7,7 +7,6 @@ is absent from both backups may still have existed between them.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -15,6 +14,7 @@ from neumann.backup.archive import timelines
 from neumann.backup.archive.contradiction import contradiction
 from neumann.backup.restorable.path import Snapshot, on_lineage
 from neumann.backup.restore.plan import Plan
+from neumann.env.loggers import get_logger
 from neumann.errors import ColdObject, Corrupt
 from neumann.format.command import row_key
 from neumann.offline.changes.spans import Span, position_of
@@ -22,7 +22,7 @@ from neumann.offline.changes.states import record_address
 from neumann.offline.in_place import InPlaceReader
 from neumann.storage.store.view import View
 
-_log = logging.getLogger("neumann.restore")
+_log = get_logger("neumann.restore")
 
 
 class _Revisions(NamedTuple):

@@ -12,12 +12,12 @@ watchers get Compacted.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Sequence
 from functools import partial
 
 from neumann.env import Disk
 from neumann.env.files import is_full, read_file, write_durable
+from neumann.env.loggers import get_logger
 from neumann.errors import Corrupt, NeumannError
 from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.manifest import Manifest
@@ -27,7 +27,7 @@ from neumann.node.replica.changes.recent_changes import RecentChanges, bytes_in_
 from neumann.node.replica.context import Context
 from neumann.node.replica.files.repair import Repair
 
-log = logging.getLogger("neumann.replica.watch_history")
+log = get_logger("neumann.replica.watch_history")
 
 
 def read_skipped(

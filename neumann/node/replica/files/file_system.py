@@ -7,19 +7,19 @@ links, which would otherwise show only at the next snapshot.
 
 from __future__ import annotations
 
-import logging
 import posixpath
 from contextlib import suppress
 
 from neumann.env import Disk
 from neumann.env.files import hard_link, try_sync_parent
+from neumann.env.loggers import get_logger
 from neumann.errors import StorageFailed
 from neumann.format import names
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.storage.wal import Log
 
-log = logging.getLogger("neumann.replica.file_system")
+log = get_logger("neumann.replica.file_system")
 
 
 def sync_state(disk: Disk, paths: Paths, manifest: Manifest, wal: Log, published: Manifest | None) -> None:

@@ -9,17 +9,17 @@ snapshots that the policy keeps may be removed early; those are called *spare*. 
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from neumann.env.loggers import get_logger
 from neumann.format import names
 from neumann.format.manifest import Manifest
 from neumann.node.replica.context import Context
 from neumann.storage.snapshot import prune
 
-log = logging.getLogger("neumann.replica.snapshots")
+log = get_logger("neumann.replica.snapshots")
 
 _IN_USE_NS = 900 * 1_000_000_000
 """How long a snapshot counts as in use after a read. A reader that dies sends no notice."""

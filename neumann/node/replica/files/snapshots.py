@@ -11,11 +11,11 @@ Rule numbers refer to docs/internals/architecture.md.
 from __future__ import annotations
 
 import asyncio
-import logging
 from functools import partial
 from typing import NamedTuple
 
 from neumann.env.files import is_full
+from neumann.env.loggers import get_logger
 from neumann.errors import Corrupt, StorageFailed
 from neumann.format.frame import FrameHeader
 from neumann.format.manifest import Manifest
@@ -29,7 +29,7 @@ from neumann.storage.store import pair
 from neumann.storage.store.checkpoint import DISK_FULL_RETRY_S, Checkpointer
 from neumann.storage.store.memtable import FrozenMemtable
 
-log = logging.getLogger("neumann.replica.snapshots")
+log = get_logger("neumann.replica.snapshots")
 
 _RECENT_MAX = 64
 _RENEWAL_S = 1.0

@@ -6,10 +6,10 @@ configuration keeps but the node can do without, lets shortage.py choose among t
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from functools import partial
 
+from neumann.env.loggers import get_logger
 from neumann.node.replica.context import Context
 from neumann.node.replica.files.log_retention import LogRetention
 from neumann.node.replica.files.repair import ReplicaRepair
@@ -18,7 +18,7 @@ from neumann.node.replica.peers import Peers
 from neumann.node.replica.reclaiming.shortage import Plan, Space, SpareSegment, give_up
 from neumann.storage.snapshot import prune
 
-log = logging.getLogger("neumann.replica.space")
+log = get_logger("neumann.replica.space")
 
 _RETRY_NS = 10 * 1_000_000_000
 """How long an attempt that freed nothing is not repeated with the same inputs. Each reads all manifests."""
