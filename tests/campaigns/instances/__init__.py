@@ -14,8 +14,8 @@ restorable from the repository. The instances run the real neumann/embedded/life
 
 A seed mixes clean and killed runs, exit handlers, kept and lost volumes, runs without writes, overlaps,
 outages, late uploads, wrong clocks, expiring rows, pauses of weeks, rollbacks to an earlier image of a disk,
-and an operator's restores and retirements. An upload that arrives after the next instance has started counts
-as an overlap.
+and an operator's restores and retirements. In every fourth seed, retention is short enough to delete history
+files. An upload that arrives after the next instance has started counts as an overlap.
 
 Overlapping instances create conflicting timelines. The operator then runs the `timeline-retire` commands
 that neumann prints, singly and in pairs, and each may lose only the writes that it announced. Random times in

@@ -7,6 +7,7 @@
    diverged. That conflict is reported immediately, and neither side is discarded.
 3. A printed `timeline-retire` command, alone or after another one, loses only the writes that it said it
    would discard. Otherwise it is refused, and changes nothing.
+4. A restore of `latest` has the same outcome as it would have if no history file had expired.
 
 Every write has a key of its own, so a state is a set of keys, which the code calls rows. A *rival* is a
 timeline that conflicts with an instance's own. An *excuse* is a reason, such as an overlap of two instances,
@@ -94,6 +95,19 @@ class Checker:
         if not self.excuse:
             is_new = not self.promised and not latest.choices
             require(is_new or not latest.refusal, "refused", f"latest: {latest.refusal}")
+
+    def check_expired_histories(self):
+        """Require that `latest` does not depend on the history files that have expired."""
+        if not self.bucket.expired_histories:
+            return
+
+        complete = self.bucket.copy()
+        complete.objects |= self.bucket.expired_histories
+        actual, expected = (
+            latest._replace(refusal=str(latest.refusal))
+            for latest in (self.bucket.latest(), complete.latest())
+        )
+        require(actual == expected, "history", f"latest is {actual}, but {expected} with all history files")
 
     def _allow_conflict(self, excuse):
         self.excuse = self.excuse or excuse
