@@ -1,0 +1,88 @@
+"""Finds symbolic links through which another user could direct root to files that this user cannot change.
+
+A service's user may move a directory to a second disk, and link it back. Root follows such a link, because
+that user could write to the target too. The link can be replaced after the check, so this catches mistakes
+and links that were planted in advance, but not a user who acts at the same time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from neumann.errors import RefusedByState
+from neumann.remedy import shell_word
+
+
+class _Link(NamedTuple):
+    path: str
+    status: os.stat_result
+
+
+def unsafe_link_error(directories: Iterable[str]) -> RefusedByState | None:
+    """Return an error if root reaches one of these directories through a link whose owner cannot write to it.
+
+    It is enough if the owner can write to the link's own target, which may be a parent of the directory.
+    Returns None unless this process is root. The paths must be absolute, but need not exist.
+    """
+    if os.geteuid() != 0:
+        return None
+
+    for directory in filter(os.path.isdir, directories):  # It is False for a loop of links.
+        for link in _links_on_the_way(directory):
+            if not (_may_write(link.status, link.path) or _may_write(link.status, directory)):
+                uid = link.status.st_uid
+                return RefusedByState(
+                    f"{link.path} is a symbolic link of user {uid} that leads root to "
+                    f"{os.path.realpath(directory)}, where that user cannot write",
+                    remedy="remove the link unless you know it; "
+                    f"to trust it: chown -h root {shell_word(link.path)}",
+                    detail={"path": link.path, "owner": uid},
+                )
+    return None
+
+
+def _links_on_the_way(path: str) -> Iterator[_Link]:
+    """Yield each link that is followed to resolve this path, including the links in other links' targets."""
+    resolved = "/"
+    for name in path.split("/"):
+        entry = os.path.join(resolved, name)
+        if os.path.islink(entry):
+            yield _Link(entry, os.lstat(entry))
+            yield from _links_on_the_way(os.path.join(resolved, os.readlink(entry)))
+        resolved = os.path.realpath(entry)
+
+
+def _may_write(link: os.stat_result, directory: str) -> bool:
+    """Return whether the owner of a link is root, owns the directory, or has permission to write to it."""
+    if link.st_uid in (0, os.stat(directory).st_uid):
+        return True
+
+    # Only a process of that user gets the kernel's answer, which covers access control lists and NFS.
+    try:
+        test = subprocess.run(
+            ["/bin/sh", "-c", "test -w ."],
+            cwd=directory,
+            env={},
+            stdin=subprocess.DEVNULL,
+            user=link.st_uid,
+            group=link.st_gid,
+            extra_groups=_groups_of(link.st_uid),
+            check=False,
+        )
+    except OSError:  # Root may lack the right to change its user, as in a container. The link is not trusted.
+        return False
+    return test.returncode == 0
+
+
+def _groups_of(uid: int) -> list[int]:
+    """Return the groups of a user. A container's user may have no account here, and so has none."""
+    import pwd  # not on Windows
+
+    with contextlib.suppress(KeyError):
+        account = pwd.getpwuid(uid)
+        return os.getgrouplist(account.pw_name, account.pw_gid)
+    return []

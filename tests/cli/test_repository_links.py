@@ -1,0 +1,150 @@
+"""Root deletes nothing through a link in a repository, unless the owner of the link could do so too.
+
+The repository belongs to the service's user, USER, who has no account. `Months` gives it three daily backups.
+"""
+
+import os
+import pwd
+import shutil
+import struct
+import subprocess
+
+import pytest
+
+from neumann import Repository
+from neumann.backends.keys import create_key_file
+from neumann.errors import RefusedByState
+from tests.support.cli import contents_of
+from tests.support.months import Months
+
+pytestmark = [pytest.mark.integration, pytest.mark.skipif(os.geteuid() != 0, reason="the rule is for root")]
+
+USER = GROUP = 4242
+EXPIRE = "expire", "--confirm", "--keep-days", 1, "--keep-weekly-days", 1
+
+
+@pytest.fixture
+def repo(tmp_path):
+    months = Months(tmp_path)
+    months.pass_days(3)
+    subprocess.run(["chown", "-R", f"{USER}:{GROUP}", months.path], check=True)
+    return months.path
+
+
+@pytest.fixture
+def private(tmp_path):
+    """A directory of root's, with files whose names a repository uses too."""
+    directory = tmp_path / "private"
+    directory.mkdir(0o755)
+    for name in ("headers.json", "inventory.json", "manifest", "a" * 64 + ".table"):
+        (directory / name).write_text("root's own")
+    return directory
+
+
+def link(path, target, owner=USER, group=GROUP):
+    shutil.rmtree(path, ignore_errors=True)
+    path.parent.mkdir(exist_ok=True)
+    path.symlink_to(target)
+    os.lchown(path, owner, group)
+
+
+def oldest_id(repo):
+    return Repository(repo).list().backups[-1].id
+
+
+@pytest.mark.parametrize("folder", ["wal", "snapshots", "tables", "records", "records/log", "records/pin"])
+def test_deleting_commands_refuse_a_link_to_roots_files(admin, repo, private, folder):
+    """Bug: root's `expire` deleted and overwrote files in the directory that the link led to."""
+    backup_id = oldest_id(repo)
+    link(repo / folder, private)
+    before = contents_of(private)
+
+    for command in (EXPIRE, ("backup-delete", backup_id, "--force")):
+        assert admin(*command, "--repo", repo).code == RefusedByState.exit_code
+
+    assert contents_of(private) == before
+
+
+def test_the_link_may_be_hidden_behind_one_of_roots(admin, repo, private):
+    link(repo / "hop", "../private")
+    link(repo / "tables", "hop", owner=0)
+
+    assert admin(*EXPIRE, "--repo", repo).code == RefusedByState.exit_code
+
+
+def test_the_repository_itself_may_be_the_link(admin, repo, tmp_path):
+    link(tmp_path / "alias", shutil.copytree(repo, tmp_path / "of root"))
+
+    assert admin(*EXPIRE, "--repo", tmp_path / "alias").code == RefusedByState.exit_code
+
+
+def test_an_encrypted_repository_is_checked_too(admin, repo, private, tmp_path):
+    key, sealed = tmp_path / "key", tmp_path / "sealed"
+    create_key_file(str(key))
+    sealed.mkdir()
+    assert admin("backup-copy", sealed, "--repo", repo, "--target-key-file", key).code == 0
+    link(sealed / "encrypted/tables", private)
+
+    assert admin(*EXPIRE, "--repo", sealed, "--encryption-key-file", key).code == RefusedByState.exit_code
+
+
+def test_other_commands_warn_and_the_remedy_ends_the_refusal(admin, repo, tmp_path):
+    link(repo / "wal", shutil.copytree(repo / "wal", tmp_path / "second disk"))
+
+    for command in ("verify", "backup-list", "expire"):
+        ended = admin(command, "--repo", repo)
+        assert ended.code == 0
+        assert ended.err.count(f"{repo}/wal is a symbolic link") == 1
+
+    refusal = admin(*EXPIRE, "--repo", repo).err
+    subprocess.run(refusal[refusal.index("chown") :], shell=True, check=True)
+    assert admin(*EXPIRE, "--repo", repo).code == 0
+
+
+def test_a_link_in_place_of_a_backup_is_not_followed(admin, repo, private):
+    backup_id = oldest_id(repo)
+    link(repo / "snapshots" / backup_id, private)
+    before = contents_of(private)
+
+    assert admin(*EXPIRE, "--repo", repo).code == 0
+    admin("backup-delete", backup_id, "--force", "--repo", repo)
+
+    assert contents_of(private) == before
+
+
+def grant_by_acl(directory):
+    """Let USER write to the directory, as `setfacl -m u:USER:rwx` does."""
+    version, nobody = 2, 0xFFFFFFFF
+    # Each entry has a tag, permissions and an id. The tags are owner, named user, group, mask and others.
+    entries = (0x01, 7, nobody), (0x02, 7, USER), (0x04, 5, nobody), (0x10, 7, nobody), (0x20, 5, nobody)
+    acl = struct.pack("<I", version) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
+    os.setxattr(directory, "system.posix_acl_access", acl)
+
+
+@pytest.mark.parametrize("right", ["owner", "group", "group of its account", "anyone", "ACL", "root's link"])
+def test_a_target_that_the_links_owner_can_write_to_is_accepted(admin, repo, tmp_path, right):
+    target = shutil.copytree(repo / "wal", tmp_path / "second disk")
+    target.chmod(0o755)
+    link(repo / "wal", target)
+
+    if right == "owner":
+        os.chown(target, USER, 0)
+    elif right == "group":
+        os.chown(target, 0, GROUP)
+        target.chmod(0o775)
+    elif right == "group of its account":
+        account = pwd.getpwnam("nobody")
+        os.lchown(repo / "wal", account.pw_uid, GROUP)
+        os.chown(target, 0, account.pw_gid)
+        target.chmod(0o775)
+    elif right == "anyone":
+        target.chmod(0o777)
+    elif right == "ACL":
+        grant_by_acl(target)
+    else:
+        os.lchown(repo / "wal", 0, 0)
+
+    ended = admin(*EXPIRE, "--repo", repo)
+
+    assert ended.code == 0
+    assert ended.err == ""
