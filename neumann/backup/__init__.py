@@ -2,7 +2,8 @@
 
 take.py       takes a backup; remote.py reaches the cluster, and admission.py checks the repository first
 upload.py     copies a snapshot into a repository; tables.py copies one table file
-verify.py     every check of a repository; integrity.py defines its problems
+verify.py     every check of a repository; integrity.py defines its problems, and loss_advice.py
+              says how to end a known loss
 damage.py     records corrupt table files, and the backups that share them; repair.py replaces them
 drill.py      restore tests; textfile.py writes their metrics
 listing.py    what a repository contains, and what can be restored from it
