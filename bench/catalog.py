@@ -57,7 +57,15 @@ GROUPS = {
         "log_size",
         "write_amplification",
     ),
-    "backup and recovery": ("backup", "store_size", "aged_repository", "undo", "busy_store", "litestream"),
+    "backup and recovery": (
+        "backup",
+        "store_size",
+        "aged_repository",
+        "many_starts",
+        "undo",
+        "busy_store",
+        "litestream",
+    ),
     "repositories": ("s3_requests", "slow_link", "delete_markers", "rpo"),
     "costs that must not grow": ("put_calls", "deleted_rows", "watchers", "helpers"),
 }
