@@ -1,6 +1,7 @@
-"""A restored node meets its old peers while one side runs release 0.14.0. Exactly one timeline remains.
+"""A restored node meets its old peers while one side runs 0.14.0 or 0.15.0. Exactly one timeline remains.
 
-With that release, a restore may lose if the old leader needs more than ten seconds to commit or to reach it.
+With 0.14.0, a restore may lose if the old leader needs more than ten seconds to commit or to reach it.
+A restored node of 0.15.0 sends its history to the old nodes, which this release refuses.
 """
 
 import os
@@ -28,7 +29,8 @@ SLOW_BYTES_PER_S = 200_000
 class Sides(ExitStack):
     """A cluster whose first member will be restored, with a release for each side.
 
-    Members reach each other through relays, which act as their firewalls.
+    Members reach each other through relays, which act as their firewalls. With `restore_waits`, no delay may
+    change which side wins.
     """
 
     def __init__(self, root, *, restored_release, peers_release):
@@ -36,6 +38,7 @@ class Sides(ExitStack):
         self.cluster = self.enter_context(Cluster(root))
         self.restored, *self.old_peers = self.cluster.members
         self.releases = {self.restored: restored_release} | dict.fromkeys(self.old_peers, peers_release)
+        self.restore_waits = "0.14.0" not in (restored_release.version, peers_release.version)
         self.relays = {}
         self._ports = dict(zip(self.cluster.members, free_ports(3), strict=True))
 
@@ -99,10 +102,17 @@ def is_fenced(member):
     return "has ended" in str(member.request("GET", "/health").body)
 
 
-@pytest.fixture(params=["restored-node-runs-0.14.0", "old-peers-run-0.14.0"])
+@pytest.fixture(
+    params=[
+        "restored-node-runs-0.14.0",
+        "old-peers-run-0.14.0",
+        "restored-node-runs-0.15.0",
+        "old-peers-run-0.15.0",
+    ]
+)
 def sides(request, tmp_path, tmp_path_factory):
     """A running cluster of both releases, in which ROW is "old"."""
-    earlier = check_out(tmp_path_factory.mktemp("earlier"), "0.14.0")
+    earlier = check_out(tmp_path_factory.mktemp("earlier"), request.param.rpartition("-")[2])
     this = copy_this(tmp_path_factory.mktemp("this"), "90.0")
     restored, peers = (earlier, this) if request.param.startswith("restored") else (this, earlier)
     with Sides(tmp_path, restored_release=restored, peers_release=peers) as sides:
@@ -136,19 +146,42 @@ def test_one_side_remains_if_an_old_voter_lags(sides):
     )
     link.bytes_per_s = float("inf")
 
-    sides.wait_for_winner()
+    winner = sides.wait_for_winner()
+    assert winner == "restored" or not sides.restore_waits
 
 
 def test_one_side_remains_if_the_firewall_of_the_restored_node_opens_late(sides):
+    """Bug: the old nodes fenced themselves for a node that they could not reach, and that might be a copy."""
     sides.restore_in_outage()
 
     sides.open_firewalls(*sides.old_peers)
     sides.start(*sides.old_peers)
     wait_until(lambda: any(peer.serves() or is_fenced(peer) for peer in sides.old_peers), "an old leader")
     time.sleep(DELAY_S)
+
+    # The old side serves meanwhile, whichever release it runs.
+    sides.old_peers[0].must_request("PUT", "/kv/t/meanwhile", "old")
+    assert not sides.restored.serves()
     sides.open_firewalls(sides.restored)
 
-    sides.wait_for_winner()
+    winner = sides.wait_for_winner()
+    assert winner == "restored" or not sides.restore_waits
+
+
+def test_an_idle_cluster_wins_against_a_restore_that_it_cannot_reach(sides):
+    sides.restored.stop()
+    sides.cluster.leader().must_request("PUT", ROW, "old")
+    sides.restore()
+    sides.open_firewalls(*sides.old_peers)
+
+    # A restored node of 0.15.0 cannot ask this release for a log entry, and so waits for the link.
+    if sides.releases[sides.restored].version == "0.15.0":
+        wait_until(lambda: not sides.restored.serves(), "the restored node waits")
+    else:
+        wait_until(lambda: is_fenced(sides.restored), "the restored node is fenced")
+    sides.open_firewalls(sides.restored)
+
+    assert sides.wait_for_winner() == "old"
 
 
 def test_an_active_cluster_wins_against_a_restore(sides):

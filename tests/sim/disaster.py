@@ -6,8 +6,8 @@ majority, they elect a leader, which learns of the restore and fences its timeli
 nothing of the old timeline, and joins automatically.
 
 scenario.py calls `strike` while the network is intact; other faults continue until the last node has
-rejoined. meeting.py reuses the single steps. A failure here means that a restore failed or missed its target,
-or that a timeline did not serve or was not fenced in time.
+rejoined. meeting.py and rehearsal.py reuse the single steps. A failure here means that a restore failed or
+missed its target, or that a timeline did not serve or was not fenced in time.
 """
 
 from __future__ import annotations
@@ -162,16 +162,21 @@ async def rejoin(world: World, machine: Machine) -> None:
 
 
 async def _restore(world: World, random: Random, machine: Machine) -> RestoreReport:
+    """Restore this member of the cluster to a random target."""
+    target = draw_target(world, random)
+    world.note("restore", machine.name, target.text)
+    machine.set_peers(world.machines)  # A restore prints this line if members were replaced.
+    return await repeat_restore(world, random, machine, restore_options(machine, target))
+
+
+async def repeat_restore(
+    world: World, random: Random, machine: Machine, options: RestoreOptions
+) -> RestoreReport:
     """Run wal-replay on this machine until it succeeds, and check the index that it reached.
 
     It is repeated after each crash, and when it asks for that: it may first have finished an interrupted swap
     of the data directory, which was not the requested restore.
     """
-    target = _draw_target(world, random)
-    world.note("restore", machine.name, target.text)
-    machine.set_peers(world.machines)  # A restore prints this line if members were replaced.
-    options = _restore_options(machine, target)
-
     archived_at_first = world.archive.last.index
     while True:
         process = machine.power_on()
@@ -208,7 +213,7 @@ async def _restore(world: World, random: Random, machine: Machine) -> RestoreRep
         return report
 
 
-def _restore_options(machine: Machine, target: Target) -> RestoreOptions:
+def restore_options(machine: Machine, target: Target) -> RestoreOptions:
     config = machine.config
     return RestoreOptions(
         target,
@@ -233,7 +238,7 @@ async def _replay(env: Env, options: RestoreOptions) -> RestoreReport:
     return await restore(env, plan_restore(env, options))
 
 
-def _draw_target(world: World, random: Random) -> Target:
+def draw_target(world: World, random: Random) -> Target:
     """Draw a recovery target: the end of the archive, or an entry in its second half."""
     last = world.archive.last.index
     if random.random() < _LATEST_SHARE or not last:

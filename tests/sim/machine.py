@@ -278,7 +278,10 @@ class Machine:
 
     def set_peers(self, machines: Sequence[Machine]) -> None:
         """Put these machines into `peers`, and reload the node if it runs."""
-        peers = {machine.name: machine.address for machine in machines}
+        self.set_peer_addresses({machine.name: machine.address for machine in machines})
+
+    def set_peer_addresses(self, peers: dict[str, str]) -> None:
+        """Replace `peers`, and reload the node if it runs."""
         self.config = replace(self.config, node=replace(self.config.node, peers=peers))
         if self.process is not None and self.node is not None:
             self.process.run(self.node.take_config, self.config)

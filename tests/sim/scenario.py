@@ -23,6 +23,7 @@ Each seed draws how soon frames overlap, and how many bytes count as a heartbeat
   their old state.
 - In one in ten, a partitioned node is restored while the others keep running.
 - A quarter of those with drawn faults end with a restore whose two timelines meet under faults (meeting.py).
+  Before that, they rehearse a recovery on a copy of a member (rehearsal.py).
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ from typing import Any
 from neumann.config import NodeConfig
 from neumann.errors import OutcomeUnknown, RefusedByState, Unavailable
 from neumann.node.node import Node
-from tests.sim import distance, meeting, memtables, merges, replacing
+from tests.sim import distance, meeting, memtables, merges, rehearsal, replacing
 from tests.sim.callers import SHORT_PATHS
 from tests.sim.clients import THINK_S, Client
 from tests.sim.disaster import rejoin, restore_apart, strike
@@ -100,6 +101,7 @@ EVENTS = (
     "ended",
     "restored apart",
     *meeting.EVENTS,
+    *rehearsal.EVENTS,
     "watched",
     "turns",
     "cancelled turns",
@@ -301,6 +303,8 @@ async def _script(
         await restore_apart(world, world.random("apart/what"))
         await recover(world, OPERATIONS_MIN)
     elif world.is_archived and may_meet:
+        await rehearsal.rehearse(world, world.random("rehearsal").choice(rehearsal.EVENTS))
+        await recover(world, OPERATIONS_MIN)
         await meeting.restore_and_meet(world, meeting.draw(world.random("meeting")))
         await recover(world, OPERATIONS_MIN)
 

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 log = get_logger("neumann.node.discovery.split_brain")
 
-CALL_TIMEOUT_S = 1.0
+_CALL_TIMEOUT_S = 1.0
 _HELLO_TIMEOUT_S = 2.0
 _HEARD_NS = 1_000_000_000  # A member that was heard within this time is not probed.
 _SILENT_ROUNDS_MAX = 3  # A single lost response must not let this timeline accept writes again.
@@ -103,18 +103,14 @@ class TimelineProber:
         self.restored_members = restored
 
 
-async def call_each(
-    replica: Replica, addresses: Collection[str], method: str, params: list[object]
-) -> list[object]:
-    """Call nodes of another timeline, and return the results of those that respond."""
-    results: list[object] = []
+async def call_each(replica: Replica, addresses: Collection[str], method: str, params: list[object]) -> None:
+    """Call nodes of another timeline, whether or not they respond."""
     for address in sorted(filter(None, addresses)):
         try:
             # The probe has dropped the shared connection.
-            results.append(await replica.env.net.call_separately(address, method, params, CALL_TIMEOUT_S))
+            await replica.env.net.call_separately(address, method, params, _CALL_TIMEOUT_S)
         except NeumannError as error:
             log.debug("%s to %s failed, and the next round repeats it: %s", method, address, error)
-    return results
 
 
 def _foreign_members(cluster_id: bytes, reports: Mapping[str, PeerReport]) -> dict[str, bytes]:

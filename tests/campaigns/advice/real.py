@@ -23,7 +23,7 @@ from typing import NamedTuple
 from tests.campaigns.advice.decoy import Decoy
 from tests.campaigns.advice.rules import needless_starts
 from tests.campaigns.advice.simulated import Outcome
-from tests.campaigns.advice.steps import Step, parse_remedy
+from tests.campaigns.advice.steps import INTENTIONS, Step, parse_remedy
 from tests.support.bits import flip
 from tests.support.cluster import BIN, Cluster, CommandResult, Member, run
 from tests.support.polling import wait_until
@@ -319,7 +319,7 @@ class RealDeadEnd:
         """Evaluate a condition in a remedy. The operator knows which nodes are lost, and accepts any loss."""
         if (lost := re.fullmatch(r"if (.*) (?:is|are) permanently lost", condition)) is not None:
             return all(self.fates[name] == "lost" for name in lost[1].split(", "))
-        return condition == "to accept it"
+        return condition in INTENTIONS
 
     def _run_remedy(self, line: str, here: Member) -> bool:
         """Run the remedy that the node `here` has printed. Returns whether there was something to do."""
@@ -342,11 +342,16 @@ class RealDeadEnd:
             member.start("--bootstrap")
         elif step.action == "stop" and member.process is not None:
             member.stop()
+        elif step.action == "set peer":
+            self.story.append(f"{member.id}: `peers` gets {step.words}")
+            self._configure(member)
+            if member.is_running():
+                self._do_step(Step("type", (member.id,), "reload --config FILE"), member)
         elif step.action == "type":
             # The operator fills in the placeholder of a node that has not reported its options, and confirms
             # any prompt.
             words = step.words.replace("--config FILE", config_option(member))
-            yes = "" if words.startswith("member-") else " --yes"
+            yes = "" if words.startswith(("member-", "reload")) else " --yes"
             ended = self._shell(f"neumann-admin {words}{yes}")
             output = (ended.out + ended.err).strip().replace("\n", " | ")
             self.story.append(f"$ neumann-admin {step.words}   (on {member.id}) -> {ended.code}: {output}")

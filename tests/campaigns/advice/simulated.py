@@ -39,7 +39,7 @@ from neumann.node.lifecycle.rejoin_offline import request_consent_offline
 from neumann.node.status.verdict import verdict
 from neumann.storage.store.manifests import load_newest
 from tests.campaigns.advice.rules import needless_starts
-from tests.campaigns.advice.steps import Step, parse_remedy
+from tests.campaigns.advice.steps import INTENTIONS, Step, parse_remedy
 from tests.sim.disk import SimCrash
 from tests.sim.loop import ProcessDied
 from tests.sim.machine import SHARED_ROOT, Machine
@@ -442,7 +442,7 @@ class DeadEnd:
         """Evaluate a condition in a remedy. The operator knows who seems lost, and accepts any loss."""
         if (lost := re.fullmatch(r"if (.*) (?:is|are) permanently lost", condition)) is not None:
             return all(self.fates[name] in ("lost", "given up") for name in lost[1].split(", "))
-        return condition == "to accept it"
+        return condition in INTENTIONS
 
     async def _run_remedy(
         self, line: str, machine: Machine, *, is_late: bool, is_retry: bool = False
@@ -504,6 +504,10 @@ class DeadEnd:
                 await machine.stop()
         elif step.action == "start":
             await self._start(machine)
+        elif step.action == "set peer":
+            self.story.append(f"{machine.name}: `peers` gets {step.words}")
+            node_id, address = step.words.split("=")
+            machine.set_peer_addresses({**machine.config.node.peers, node_id: address})
         elif step.action == "type":
             self.story.append(f"$ {step.words}   (on {machine.name})")
             try:

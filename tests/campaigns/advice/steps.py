@@ -13,10 +13,14 @@ import re
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+INTENTIONS = ("to accept it", "to replace the older timeline")
+"""The conditions that hold for the campaign's operator, who accepts any loss, and never restores a copy."""
+
 _CONDITION = re.compile(r"((?:if|to|while) [^:;]*): ")
 _ON_NODES = re.compile(r"(.*) on (n[0-9](?:, n[0-9])*)")
 _NAMES = re.compile(r"n[0-9](, n[0-9])*")
 _ADDRESSES = re.compile(r"(n[0-9]) at ([^ ,]+)")
+_SET_PEER = re.compile(r'set "(\S+)" in `peers` on (n[0-9](?:, n[0-9])*)')
 _REMARK = re.compile(r", which .*")
 
 
@@ -24,9 +28,10 @@ class Step(NamedTuple):
     """One thing that the operator does on some nodes.
 
     Attributes:
-        action: "type" runs neumann-admin. "start" and "stop" apply to servers.
+        action: "type" runs neumann-admin. "start" and "stop" apply to servers. "set peer" edits their
+            `peers`, and reloads them.
         words: For "type", the command's arguments. For "start", the addresses at which the other nodes
-            connect to these servers, if the line has them.
+            connect to these servers, if the line has them. For "set peer", the entry ID=HOST:PORT.
     """
 
     action: str
@@ -53,6 +58,9 @@ def parse_remedy(line: str, here: str, holds: Callable[[str], bool]) -> Iterator
 
 def _parse_step(part: str, here: str) -> Step | None:
     """Parse one step, which applies to the node `here` unless it names others. Returns None for prose."""
+    if set_peer := _SET_PEER.match(part):
+        return Step("set peer", tuple(set_peer[2].split(", ")), set_peer[1])
+
     words = part
     nodes = (here,)
     if on_nodes := _ON_NODES.fullmatch(part):

@@ -25,7 +25,7 @@ def test_following_the_remedies_repairs_the_cluster(seed: int) -> None:
     assert outcome.is_good, outcome.story
 
 
-def test_the_advice_leads_fenced_nodes_to_a_successor_at_a_new_address() -> None:
+def test_the_advice_leads_old_nodes_to_a_restored_node_at_a_new_address() -> None:
     """Bug: they advised only `rejoin`, which was refused because they could not reach it."""
     outcome = DeadEnd(366).run()
     assert outcome.is_good, outcome.story

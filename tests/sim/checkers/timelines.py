@@ -5,7 +5,7 @@ majority of stale nodes comes back, it elects a leader, which fences their timel
 
 When two timelines meet (tests/sim/meeting.py), the restored one wins if the old one was inactive during the
 restore, and otherwise the old one does. The winner is never fenced, neither instead of the loser nor together
-with it.
+with it. Production always wins against a copy that it does not reach (tests/sim/rehearsal.py).
 """
 
 from __future__ import annotations
