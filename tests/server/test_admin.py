@@ -60,6 +60,19 @@ async def test_no_such_snapshot(web: Web) -> None:
     assert (absent.status, absent.body["code"]) == (404, "not_found")
 
 
+async def test_a_pause_takes_the_maximum_that_it_declares(web: Web) -> None:
+    """Bug: OpenAPI and the refusal of a longer pause named a week, but the leader took only 24 hours."""
+    route = (await web.request("GET", "/openapi.json")).body["paths"]["/admin/writes/pause"]["post"]
+    body = route["requestBody"]["content"]["application/json"]["schema"]
+    number, _null = body["properties"]["max_s"]["anyOf"]
+    maximum_s = number["maximum"]
+
+    longest = await web.request("POST", "/admin/writes/pause", {"max_s": maximum_s})
+    too_long = await web.request("POST", "/admin/writes/pause", {"max_s": maximum_s + 1})
+
+    assert (longest.status, too_long.status) == (200, 400)
+
+
 async def test_writes_while_paused(web: Web) -> None:
     await web.request("PUT", "/kv/t/k", 1)
 
