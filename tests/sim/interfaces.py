@@ -302,7 +302,7 @@ class Mounts:
 
 
 class SimCommands:
-    """The simulated `run_command`: knows cp, cmp, wal-push, test [!] -f, true and false, joined by &&.
+    """The simulated `run_command`: knows cp, cmp, sync, wal-push, test [!] -f, true and false, joined by &&.
 
     Paths below `shared_root` are on the shared disk, like a mounted archive; all others are on the node's.
     """
@@ -336,7 +336,8 @@ class SimCommands:
 
     async def _run(self, command: str, directory: str, timeout_s: float) -> CommandEnd:
         # A lone `test` starts no program, so it takes no time, and leaves the schedule of a seed as it is.
-        if "&&" in command or not command.startswith("test "):
+        # The time of a `sync` counts as part of the copy before it.
+        if "&&" in command or not command.startswith(("test ", "LC_ALL=C sync ")):
             delay_s = self._pace.job_s(self._random)
             if delay_s > timeout_s:
                 await asyncio.sleep(timeout_s)
@@ -372,6 +373,8 @@ class SimCommands:
                 return _copy(locate(source), locate(target))
             case ["cmp", "-s", first, second]:
                 return int(read_file(*locate(first)) != read_file(*locate(second))), ""
+            case ["LC_ALL=C", "sync", name, _its_directory]:
+                return _sync(*locate(name))
             case ["neumann-admin", "wal-push", path, target]:
                 return self._push(locate(path), locate(target))
         return _COMMAND_NOT_FOUND, f"{words[0]}: not found"
@@ -383,6 +386,15 @@ class SimCommands:
         except NeumannError as error:
             return error.exit_code, str(error)
         return 0, ""
+
+
+def _sync(disk: Disk, path: str) -> tuple[int, str]:
+    """Sync a file and its directory."""
+    try:
+        disk.sync_all([path], [posixpath.dirname(path)])
+    except OSError as error:
+        return 1, f"sync: {error.strerror}"
+    return 0, ""
 
 
 def _copy(source: tuple[Disk, str], target: tuple[Disk, str]) -> tuple[int, str]:
