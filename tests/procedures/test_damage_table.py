@@ -7,6 +7,9 @@ repairs (test_repair.py and test_superseded.py), and those about the log (test_f
 
 from __future__ import annotations
 
+import json
+import re
+import shlex
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,7 +18,7 @@ import pytest
 
 from tests.campaigns.advice.steps import parse_remedy
 from tests.support.bits import flip
-from tests.support.cluster import Cluster, Member
+from tests.support.cluster import BIN, Cluster, Member, must, run
 
 pytestmark = pytest.mark.integration
 
@@ -100,6 +103,26 @@ def test_a_node_recovers_from_a_corrupt_newest_manifest(sole_voter: Member, *, p
         shutil.rmtree(sole_voter.data / "raft/snapshots")
 
     assert starts_with_all_rows(sole_voter)
+
+
+def test_verify_checksums_advises_the_repair_of_a_table_file_and_a_sealed_segment(tmp_path: Path) -> None:
+    """Bug: it prescribed `rejoin`, which replaces the node's whole state, for files that the node repairs."""
+    # With TLS and tokens, the printed command must also name the node's credentials.
+    with Cluster(tmp_path, sections=SECTIONS, is_closed=True) as cluster:
+        start_and_write_rows(cluster)
+        member = cluster["n1"]
+        member.must_request("POST", "/admin/snapshot")
+        corrupted = [min(member.data.glob(pattern)) for pattern in ("store/*.table", "raft/wal/*.wal")]
+        for path in corrupted:
+            flip(path, 40)
+
+        verify = [BIN / "neumann-admin", "verify-checksums", "--config", member.config, "--format", "json"]
+        remedies = {found["path"]: found["remedy"] for found in json.loads(run(verify).out)["damage"]}
+        [command] = {re.findall("neumann-admin ([^;]*)", remedies[str(path)])[0] for path in corrupted}
+        run([BIN / "neumann-admin", *shlex.split(command)])
+
+        must(verify)
+        assert not list(member.data.glob("aside/*/store"))
 
 
 def test_a_sole_voter_with_a_corrupt_vote_prints_a_working_remedy(sole_voter: Member) -> None:
