@@ -24,7 +24,7 @@ def create_backup(stage: Stage) -> Backup:
         stage.terminal.request(node, "POST", "/admin/snapshot")
         wait_until(lambda: stage.users.refused > refused_before, "no write was refused during the pause")
 
-        directories = "var/lib/neumann/raft/snapshots var/lib/neumann/store etc/neumann"
+        directories = f"{stage.data_path}/raft/snapshots {stage.data_path}/store etc/neumann"
         target = tarball.relative_to(stage.root)
         machine = node.directory.relative_to(stage.root)
         # As in the guide: tar exits with 1 if the node renews store/pair, a second after the snapshot.
@@ -54,7 +54,7 @@ def run(stage: Stage, row: Row) -> None:
     with stage.spare_machine("cold") as machine:
         node = machine.members[0]
         with stage.restoring(row):
-            stage.terminal.run("tar", "-xzf", backup.path, "-C", node.directory, "var/lib/neumann")
+            stage.terminal.run("tar", "-xzf", backup.path, "-C", node.directory, stage.data_path)
             stage.terminal.admin(node, "init-cluster", "--bootstrap", "--yes")
             stage.start(machine)
         stage.check(row, backup.state, machine.members, last_write)

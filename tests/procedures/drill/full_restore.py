@@ -20,7 +20,7 @@ def run(stage: Stage, row: Row) -> None:
         stage.terminal.run("tar", "-xzf", backup.path, "-C", unpacked)
         for member in stage.cluster.members:
             for part in ("raft", "store"):
-                stage.terminal.copy(unpacked / "var/lib/neumann" / part, member.data / part)
+                stage.terminal.copy(unpacked / stage.data_path / part, member.data / part)
         stage.start(stage.cluster, "--bootstrap")
 
     stage.cluster.wait_voters(3)

@@ -19,7 +19,7 @@ from tests.procedures.drill.cities import cities
 from tests.procedures.drill.record import Record, Rows, State, Write
 from tests.procedures.drill.terminal import Terminal
 from tests.procedures.drill.traffic import Traffic
-from tests.support.cluster import READY_TIMEOUT_S, Cluster, Member, Sections, must
+from tests.support.cluster import DATA_PATH, READY_TIMEOUT_S, Cluster, Member, Sections, must
 
 _ARCHIVE_TIMEOUT_S = 1
 _WRITES = 20
@@ -54,31 +54,38 @@ class Backup:
 
 
 class Stage:
-    """One run of the drill. Below `root`, site-a/ has the cluster, and backup/ stands for the backup host."""
+    """One run of the drill. Below `root`, site-a/ has the cluster, and backup/ stands for the backup host.
 
-    def __init__(self, root: Path, row_count: int) -> None:
+    `data_path` is the data directory on the machines of that site.
+    """
+
+    def __init__(self, root: Path, row_count: int, data_path: str = DATA_PATH) -> None:
         self.root = root
-        self.backup = root / "backup"
+        self.record = Record(root / "record.jsonl")
+        self._row_count = row_count
+        self.terminal = Terminal(root)
+        self.traffic: Traffic | None = None
+        self.set_up_site("site-a", "backup", data_path)
+
+    def set_up_site(self, name: str, backup_host: str, data_path: str) -> None:
+        """Configure three nodes and an empty backup host, which the procedures use from now on."""
+        self.backup = self.root / backup_host
         self.archive = self.backup / "wal"
         self.current_archive = self.archive
         """Where the cluster archives now. A procedure that switches to another repository changes it."""
         self.snapshots = self.backup / "snapshots"
         for directory in (self.archive, self.snapshots):
             directory.mkdir(parents=True)
-
-        self.record = Record(root / "record.jsonl")
         self.cold_backup: Backup | None = None
         self.hot_backup: Backup | None = None
-        self._row_count = row_count
-        self.terminal = Terminal(root)
 
         wal = {
             "archive_command": f"cp %p {shlex.quote(str(self.archive))}/%f",
             "archive_timeout": _ARCHIVE_TIMEOUT_S,
         }
         self.sections: Sections = {"wal": wal}
-        self.cluster = Cluster(root / "site-a", sections=self.sections)
-        self.traffic: Traffic | None = None
+        self.data_path = data_path
+        self.cluster = Cluster(self.root / name, sections=self.sections, data_path=data_path)
 
     def say(self, text: str) -> None:
         """Print a step of a procedure that is not a command."""
@@ -180,7 +187,7 @@ class Stage:
     @contextlib.contextmanager
     def spare_machine(self, name: str) -> Iterator[Cluster]:
         """Yield a cluster of one node, not yet started, on which a backup can be restored and checked."""
-        with Cluster(self.root / name, ids=("spare",)) as cluster:
+        with Cluster(self.root / name, ids=("spare",), data_path=self.data_path) as cluster:
             yield cluster
 
     def check(self, row: Row, expected: State, members: Sequence[Member], lost: Write) -> None:
