@@ -9,6 +9,7 @@ loopback.
 from __future__ import annotations
 
 import re
+import shutil
 import time
 import tomllib
 from collections.abc import Iterator
@@ -164,7 +165,9 @@ def test_the_page(site: StandardToolsSite) -> None:
     assert site.rows(site.cluster) == backed_up
     site.cluster.stop()
 
-    # Restore it on new machines too.
+    # Restore it on new machines too, whose repository is empty.
+    shutil.rmtree(site.repository)
+    (site.repository / "wal").mkdir(parents=True)
     site.run(NEW_SITE)
     site.lose_disks("m2")
     site.section("Recover at a new site")

@@ -128,7 +128,6 @@ def _recover_at_a_new_site(site: Site, backed_up: list[str]) -> None:
     site.assert_rows(backed_up, NEW_NODES)
 
     # The new site's own archive is restorable too.
-    site.run("m1", "neumann-admin snapshot; rsync -aH /var/lib/neumann/raft/snapshots /mnt/backup/")
     site.fill("d", node="m1")
     site.run("m1", "neumann-admin archive-flush; neumann-admin verify --repo /mnt/backup")
     assert site.rows("m1", "--repo /mnt/backup --until latest") == site.rows("m1")
