@@ -182,6 +182,17 @@ def test_the_scheduler_survives_a_run_that_it_cannot_record(tmp_path, fault):
         scheduler.shutdown()
 
 
+@pytest.mark.parametrize("job_id", [None, 1.5])
+def test_an_id_that_is_not_a_string_names_no_job(tmp_path, job_id):
+    """Bug: it raised BadInput, unlike in APScheduler's own stores."""
+    with neumann.sync.open(tmp_path) as db:
+        store = NeumannJobStore(db)
+
+        assert store.lookup_job(job_id) is None
+        with pytest.raises(JobLookupError):
+            store.remove_job(job_id)
+
+
 def test_the_job_store_keeps_jobs_in_the_order_of_their_times(tmp_path):
     with neumann.sync.open(tmp_path) as db:
         store = NeumannJobStore(db)
