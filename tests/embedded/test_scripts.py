@@ -68,6 +68,21 @@ def test_the_advice_for_gevent_works(tmp_path, patch):
     assert run_after_patch(advised_patch) == ["1", "1"]
 
 
+def test_an_in_process_store_opens_where_sockets_are_forbidden(tmp_path):
+    """Bug: `open` created a socket to look for a node process, even in a new directory."""
+    code = """
+import socket
+class Forbidden(socket.socket):
+    def __new__(cls, *arguments, **options):
+        raise RuntimeError("this test may not use sockets")
+socket.socket = Forbidden
+for _ in ("new", "existing"):
+    with neumann.sync.open("data") as db:
+        print(db.update("t", "k", lambda count: (count or 0) + 1))
+"""
+    assert run_program(DEFINE_USE + code, cwd=tmp_path).stdout.split() == ["1", "2"]
+
+
 def test_a_backup_after_the_main_thread_has_returned(tmp_path):
     code = (
         "import threading; threading.Thread(target=lambda: (threading.main_thread().join(), use())).start()"
