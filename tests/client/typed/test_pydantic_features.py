@@ -1,0 +1,171 @@
+"""Pydantic models with deprecated fields, their own `__init__` or their own `model_validate`.
+
+A warning about a model is logged once in a process, so each test defines its own classes.
+"""
+
+from datetime import date
+
+import pydantic
+import pytest
+from pydantic.alias_generators import to_camel
+
+from neumann.client.rows import Row
+from neumann.client.typed.models import Codec, TableCodec
+from neumann.client.warnings import Warnings
+from neumann.errors import ModelMismatch
+
+pytestmark = pytest.mark.filterwarnings("error::DeprecationWarning")
+
+
+def decode(model, plain):
+    return Codec("t", model).decode("k", plain)
+
+
+def round_trip(instance):
+    return decode(type(instance), Codec("t", type(instance)).encode("k", instance))
+
+
+def warned_models(caplog):
+    """Return the name of the class in each warning that advises `populate_by_name`."""
+    records = [record for record in caplog.records if "populate_by_name=True" in record.getMessage()]
+    return [record.args[0].rpartition(".")[2] for record in records]
+
+
+def test_a_deprecated_field_is_stored_without_a_warning():
+    """Bug: the check of a put read the field, which failed it where warnings are errors."""
+
+    class Contact(pydantic.BaseModel):
+        fax: str = pydantic.Field("", deprecated="no longer used")
+
+    @pydantic.dataclasses.dataclass
+    class Card:
+        fax: str = pydantic.Field("", deprecated=True)
+
+    assert round_trip(Contact(fax="12")) == Contact(fax="12")
+    assert round_trip(Card(fax="12")) == Card(fax="12")
+
+
+def test_a_deprecated_field_is_restored_after_a_validator():
+    """Bug: the read failed, because the descriptor of such a field warns, and refuses an assignment."""
+
+    class Account(pydantic.BaseModel):
+        pin: str = pydantic.Field(deprecated=True)
+        tags: list[str] = pydantic.Field(default_factory=lambda: ["new"], deprecated=True)
+
+        @pydantic.field_validator("pin")
+        @classmethod
+        def hashed(cls, pin):
+            return f"hash({pin})"
+
+    row = TableCodec("t", Account, True, Warnings()).row(Row("t", "k", {"pin": "hash(1)"}, 1, 1))
+
+    assert row.value.model_dump() == {"pin": "hash(1)", "tags": ["new"]}
+
+
+@pytest.mark.parametrize("extra", ["ignore", "allow"])
+def test_an_init_that_misses_an_aliased_field_causes_one_warning(caplog, extra):
+    """Bug: the `__init__` saw the default, so a derived value was silently wrong."""
+
+    class Plan(pydantic.BaseModel, alias_generator=to_camel, extra=extra):
+        __qualname__ = f"{extra}.Plan"
+        seat_count: int = 1
+        _price: int = 0
+
+        def __init__(self, **fields):
+            super().__init__(**fields)
+            self._price = 10 * self.seat_count
+
+    class CuredPlan(Plan, populate_by_name=True):
+        pass
+
+    assert decode(CuredPlan, {"seat_count": 25})._price == 250
+    decode(Plan, {})
+    assert warned_models(caplog) == []
+
+    decode(Plan, {"seat_count": 25})
+    decode(Plan, {"seat_count": 26})
+    assert warned_models(caplog) == ["Plan"]
+
+
+def test_the_warning_names_a_nested_model_and_explains_a_refused_row(caplog):
+    class Seats(pydantic.BaseModel, alias_generator=to_camel):
+        seat_count: int = 1
+
+    class Owner(pydantic.BaseModel, alias_generator=to_camel):
+        first_name: str
+
+    class Team(pydantic.BaseModel):
+        seats: list[Seats] = []
+        owner: Owner | None = None
+
+        def __init__(self, **fields):
+            super().__init__(**fields)
+
+    assert decode(Team, {"seats": [{"seat_count": 25}]}).seats[0].seat_count == 25
+    assert warned_models(caplog) == ["Seats"]
+
+    with pytest.raises(ModelMismatch):
+        decode(Team, {"owner": {"first_name": "Ada"}})
+    assert warned_models(caplog) == ["Seats", "Owner"]
+
+
+def test_an_init_that_renames_a_field_works_without_a_warning(caplog):
+    class Person(pydantic.BaseModel):
+        first_name: str = pydantic.Field(alias="firstName")
+
+        def __init__(self, **fields):
+            super().__init__(firstName=fields.pop("first_name"), **fields)
+
+    assert round_trip(Person(first_name="Ada")).first_name == "Ada"
+    assert warned_models(caplog) == []
+
+
+def test_model_validate_gets_only_the_arguments_that_it_accepts():
+    """Bug: an override without pydantic's newer arguments made every put fail."""
+
+    class Narrow(pydantic.BaseModel):
+        since: date
+
+        @classmethod
+        def model_validate(cls, obj):
+            return super().model_validate(obj)
+
+    class Forwarding(Narrow):
+        @classmethod
+        def model_validate(cls, obj, **options):
+            return super().model_validate(obj, **options)
+
+    for model in (Narrow, Forwarding):
+        assert round_trip(model(since=date(2024, 1, 15))) == model(since=date(2024, 1, 15))
+
+
+@pytest.mark.integration
+def test_the_models_of_sqlmodel(caplog):
+    """Bug: every put was refused, because SQLModel's `model_validate` has no `by_name`."""
+    from sqlmodel import Field, SQLModel
+
+    class Customer(SQLModel):
+        name: str
+        since: date
+
+    class StoredCustomer(Customer, table=True):
+        id: int | None = Field(default=None, primary_key=True)
+
+    class Order(pydantic.BaseModel):
+        customers: list[Customer]
+
+    class Aliased(SQLModel):
+        model_config = {"alias_generator": to_camel}
+        seat_count: int = 1
+
+    class Cured(Aliased):
+        model_config = {"populate_by_name": True}  # noqa: RUF012
+
+    ann = {"name": "Ann", "since": date(2024, 1, 15)}
+    order = Order(customers=[Customer(**ann)])
+    for instance in (Customer(**ann), StoredCustomer(id=1, **ann), order, Cured(seatCount=25)):
+        assert round_trip(instance).model_dump() == instance.model_dump()
+    assert warned_models(caplog) == []
+
+    assert round_trip(Aliased(seatCount=25)).seat_count == 25
+    assert warned_models(caplog) == ["Aliased"]
