@@ -1,0 +1,116 @@
+"""A protected store under real uWSGI, whose master opens it and then forks without Python's hooks."""
+
+import os
+import signal
+import subprocess
+import sys
+import urllib.request
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import neumann
+import neumann.sync
+from tests.support import programs
+from tests.support.apps import node_pid
+from tests.support.polling import wait_until
+from tests.support.process import Process, process_tree
+
+pytestmark = pytest.mark.integration
+
+UWSGI = "uwsgi_python3"
+REQUESTS_PER_WORKER = 2
+REQUESTS_PER_ROUND = 3 * REQUESTS_PER_WORKER
+"""More than two workers serve, so one of them has been replaced."""
+APPLICATION = """
+import os
+import neumann.sync
+
+db = neumann.sync.open("data", protect="backups", timeout_s=60)
+with db.lock("migration"):
+    db.put("counters", "visits", 0)
+
+def application(environ, start_response):
+    visits = db.update("counters", "visits", lambda count: count + 1)
+    start_response("200 OK", [])
+    return [f"{visits} {os.getpid()}".encode()]
+"""
+
+
+@pytest.fixture
+def start_uwsgi(tmp_path, free_ports):
+    """A function that starts uWSGI with these further options, and returns its process and its URL."""
+    programs.require(UWSGI)
+    command = [UWSGI, "--python-version"]
+    embedded = subprocess.run(command, capture_output=True, text=True).stdout.strip()
+    if not embedded.startswith("{}.{}.".format(*sys.version_info)):
+        pytest.skip(f"uWSGI embeds Python {embedded}, which can't load the packages of this environment")
+
+    (tmp_path / "app.py").write_text(APPLICATION)
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    servers = []
+
+    def start(*options):
+        command = [
+            *(UWSGI, "--master", "--processes", "2", "--die-on-term", "--need-app", "--http-socket", address),
+            *("--chdir", tmp_path, "--wsgi-file", "app.py", "--virtualenv", sys.prefix),
+            *("--pythonpath", Path(neumann.__file__).parents[1]),
+            *("--max-requests", REQUESTS_PER_WORKER, "--min-worker-lifetime", "0", *options),
+        ]
+        servers.append(server := Process("uwsgi", command, tmp_path / "log"))
+        server.wait_until(lambda: "spawned uWSGI worker 2" in server.log.read_text(), 120, "serving")
+        return server, f"http://{address}"
+
+    yield start
+
+    for server in servers:
+        if server.exit_code() is None:
+            for pid in process_tree(server.pid):
+                with suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            server.kill()
+
+
+def visit(url):
+    """Return the count of visits, and the id of the worker that has responded."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(url, timeout=50) as response:
+        visits, worker = map(int, response.read().split())
+    return visits, worker
+
+
+def test_recycled_workers_keep_serving_and_every_write_is_restored(tmp_path, start_uwsgi):
+    """Bug: no worker exited. Once they did, their successors hung if a thread of the master had woken up."""
+    server, url = start_uwsgi()
+    responses = [visit(url) for _ in range(REQUESTS_PER_ROUND)]
+
+    # The death of the node process ends the master's connections. A worker starts the next one.
+    killed = node_pid(tmp_path / "data")
+    os.kill(killed, signal.SIGKILL)
+    responses += [visit(url) for _ in range(REQUESTS_PER_ROUND)]
+
+    counts, workers = zip(*responses, strict=True)
+    assert counts == tuple(range(1, 2 * REQUESTS_PER_ROUND + 1))
+    assert len(set(workers)) >= len(responses) / REQUESTS_PER_WORKER
+
+    # The stop uploads the last writes.
+    assert server.stop(timeout_s=50) == 0
+    neumann.Repository(tmp_path / "backups").restore(tmp_path / "restored", until="latest")
+    with neumann.sync.open(tmp_path / "restored") as db:
+        assert db.get("counters", "visits").value == len(responses)
+
+
+def test_the_warnings_of_the_node_reach_a_worker(tmp_path, start_uwsgi):
+    """Bug: they went to the master, whose threads never run."""
+    server, url = start_uwsgi()
+    visit(url)
+
+    (tmp_path / "backups").rename(tmp_path / "away")
+    (tmp_path / "backups").touch()
+
+    def is_outage_logged():
+        visit(url)  # The threads of a worker run only during a request.
+        return str(tmp_path / "backups") in server.log.read_text()
+
+    wait_until(is_outage_logged)
