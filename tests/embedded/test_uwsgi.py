@@ -56,7 +56,7 @@ def start_uwsgi(tmp_path, free_ports):
             *(UWSGI, "--master", "--processes", "2", "--die-on-term", "--need-app", "--http-socket", address),
             *("--chdir", tmp_path, "--wsgi-file", "app.py", "--virtualenv", sys.prefix),
             *("--pythonpath", Path(neumann.__file__).parents[1]),
-            *("--max-requests", REQUESTS_PER_WORKER, "--min-worker-lifetime", "0", *options),
+            *options,
         ]
         servers.append(server := Process("uwsgi", command, tmp_path / "log"))
         server.wait_until(lambda: "spawned uWSGI worker 2" in server.log.read_text(), 120, "serving")
@@ -82,7 +82,7 @@ def visit(url):
 
 def test_recycled_workers_keep_serving_and_every_write_is_restored(tmp_path, start_uwsgi):
     """Bug: no worker exited. Once they did, their successors hung if a thread of the master had woken up."""
-    server, url = start_uwsgi()
+    server, url = start_uwsgi("--max-requests", REQUESTS_PER_WORKER, "--min-worker-lifetime", "0")
     responses = [visit(url) for _ in range(REQUESTS_PER_ROUND)]
 
     # The death of the node process ends the master's connections. A worker starts the next one.
@@ -113,4 +113,9 @@ def test_the_warnings_of_the_node_reach_a_worker(tmp_path, start_uwsgi):
         visit(url)  # The threads of a worker run only during a request.
         return str(tmp_path / "backups") in server.log.read_text()
 
-    wait_until(is_outage_logged)
+    wait_until(is_outage_logged, every_s=0.2)
+
+    # During the outage, the node process would outlast the test.
+    (tmp_path / "backups").unlink()
+    (tmp_path / "away").rename(tmp_path / "backups")
+    assert server.stop(timeout_s=50) == 0
