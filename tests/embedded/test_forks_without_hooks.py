@@ -31,8 +31,30 @@ def wait_for(child):
 """
 
 
-def test_a_worker_has_its_own_attachment_and_session(tmp_path):
-    """Bug: at its exit, the worker waited for its parent's thread, and detached its parent."""
+def test_a_worker_keeps_the_store_open_after_its_parent_has_closed_it(tmp_path):
+    """Bug: the worker took its parent's attachment for its own, so the node process stopped under it."""
+    code = """
+db = neumann.sync.open("data", shared=True, timeout_s=20)
+has_written, report_write = os.pipe()
+has_closed, report_close = os.pipe()
+
+if not (worker := fork_without_hooks()):
+    db.put("t", "k", 1)
+    os.write(report_write, b".")
+    os.read(has_closed, 1)
+    print(db.update("t", "k", lambda count: count + 1))
+    sys.exit()
+
+os.close(report_write)
+os.read(has_written, 1)
+db.close()
+os.write(report_close, b".")
+wait_for(worker)
+"""
+    assert run_program(WITHOUT_HOOKS + code, cwd=tmp_path).stdout == "2\n"
+
+
+def test_an_inherited_cache_and_session_hide_no_write(tmp_path):
     code = """
 db = neumann.sync.open("data", protect="backups", timeout_s=30)
 db.put("t", "count", 0)
@@ -55,7 +77,7 @@ db.close()
 
 
 def test_a_worker_attaches_although_a_thread_of_its_parent_was_blocking_forks(tmp_path):
-    """Bug: the worker's copy of that lock was never released."""
+    """The worker's copy of that lock is never released, so it needs one of its own."""
     code = """
 from neumann.embedded import launcher
 
