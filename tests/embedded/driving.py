@@ -72,3 +72,10 @@ def is_cached(db, key):
     """Read the row, and return whether it is then in this process's row cache."""
     db.get("t", key)
     return db.transport.peek("t", key, False) is not MISS
+
+
+def hide_command_line(directory, monkeypatch):
+    """Keep new Python processes, such as node processes, from importing `click` and `aiohttp`."""
+    (directory / "sitecustomize.py").write_text("import sys\nsys.modules.update(click=None, aiohttp=None)\n")
+    monkeypatch.setenv("PYTHONPATH", str(directory))
+    assert subprocess.run([sys.executable, "-c", "import click"], capture_output=True).returncode != 0
