@@ -54,7 +54,7 @@ def history_to_upload(disk: Disk, report: RestoreReport, repository: RepositoryF
     assert manifest is not None, "the restore has written or checked it"
 
     if report.already and (report.has_advanced or _has_continued(repository, manifest.history)):
-        change = "a new directory for --to" if destination.to else "--again"
+        change = "a new directory for --to" if destination.to else "--again (in Python, again=True)"
         raise RefusedByState(
             f"nothing was rolled back: {destination.root} was restored to this point at "
             f"{time_text(report.restored.made_ns, 3)}, and the store has run or was restored since then",
