@@ -29,10 +29,17 @@ ALL_ROWS = {**BEFORE_MIGRATION, "migrated": 2}
 
 
 class Outcome(NamedTuple):
-    """The rows that must be left after an incident, and the values of the placeholders in its remedy."""
+    """What the remedy of an incident needs, and what it must achieve.
+
+    Attributes:
+        rows: The rows that must be left.
+        placeholders: The values that the reader takes from an error.
+        is_repaired: Whether the remedy must also make a failed verification pass.
+    """
 
     rows: dict[str, object]
     placeholders: dict[str, object] = {}  # noqa: RUF012
+    is_repaired: bool = False
 
 
 def printed_rows() -> dict[str, str]:
@@ -84,7 +91,7 @@ def corrupt_backup() -> Outcome:
     for table_file in Path("backups").rglob("*.table"):
         flip_a_bit(table_file)
     assert not neumann.Repository("backups").verify(record=False).ok
-    return Outcome(ALL_ROWS)
+    return Outcome(ALL_ROWS, is_repaired=True)
 
 
 def regret_migration() -> Outcome:
@@ -166,6 +173,8 @@ def test_a_row_ends_its_incident(incident, tmp_path, monkeypatch):
     [row] = [code for text, code in printed_rows().items() if text.startswith(incident)]
     values = [f"{name} = {value!r}" for name, value in outcome.placeholders.items()]
     run_program("\n".join([preamble.replace("s3://backups/app", "backups"), *values, row]))
+    if outcome.is_repaired:
+        assert neumann.Repository("backups").verify().ok
 
     # The application runs again, and then loses its disk.
     with application() as db:

@@ -151,8 +151,9 @@ def test_an_exit_without_close_names_the_remedy_too(repo):
 
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
 
-    [error] = [line for line in ended.stderr.splitlines() if "keep " in line]
-    assert "init=True" in error
+    errors = [line for line in ended.stderr.splitlines() if "; keep " in line]
+    assert errors
+    assert all("init=True" in error for error in errors), errors
 
 
 # --- archive_stop ----------------------------------------------------------------------------------
@@ -176,7 +177,7 @@ def test_archive_stop_ends_the_warning(shared, caplog):
     logger = "neumann.embedded.protection_note"
     with neumann.sync.open("data", shared=shared) as db:
         [warning] = warnings_in(caplog, logger)
-        assert warning.index("pass protect") < warning.index("archive_stop")
+        assert warning.index("pass protect") < warning.index("call archive_stop")
         assert "rm " not in warning
 
         db.archive_stop("unprotected")
