@@ -1,22 +1,29 @@
 """GET /: the web console.
 
-The page holds no data and so needs no token: its scripts request everything with the user's token. The files
-of console/ are sent as one document, so that no browser mixes those of two releases during an upgrade.
+The page holds no data and so needs no token: its scripts request everything with the user's token. It has
+only the options with which its commands name this node, without the paths of secrets. The files of console/
+are sent as one document, so that no browser mixes those of two releases during an upgrade.
 """
 
 from __future__ import annotations
 
+import html
+import json
+import re
 from base64 import b64encode
 from hashlib import sha256
 from importlib.resources import files
 
 from neumann.node.admin.inputs import Inputs
+from neumann.remedy import admin_command, another_node, current_flags
 from neumann.server.http import Response
 from neumann.server.request import Request
 from neumann.server.routes import HTML, route
 
 _SCRIPTS = ("common.js", "timeline.js", "data.js", "changes.js", "writers.js", "queues.js", "overview.js")
 """These files are concatenated in this order into one JavaScript module, so they share one scope."""
+_COMMANDS_OF_SCRIPTS = ("backup", "jobs", "restore", "revert")
+"""The commands that the scripts build with `adminCommand`."""
 
 
 class PageRoutes:
@@ -24,7 +31,8 @@ class PageRoutes:
 
     def __init__(self) -> None:
         style, script = _read("style.css"), "".join(map(_read, _SCRIPTS))
-        page = _read("index.html").replace("/* style */", style).replace("/* scripts */", script)
+        parts = {"style": style, "scripts": script, **_command_parts()}
+        page = re.sub(r"/\* (\w+) \*/", lambda marker: parts[marker[1]], _read("index.html"))
         self._document = page.encode()
         self._policy = (
             f"default-src 'none'; style-src {_hash_of(style)}; script-src {_hash_of(script)}; "
@@ -39,6 +47,17 @@ class PageRoutes:
         """
         headers = {"Content-Security-Policy": self._policy}
         return Response(self._document, "text/html; charset=utf-8", headers=headers)
+
+
+def _command_parts() -> dict[str, str]:
+    """Return the markup for each marker in index.html that stands for a command or its options."""
+    flags = current_flags().public()
+    texts = {
+        "options": json.dumps({name: flags.options_for(name) for name in _COMMANDS_OF_SCRIPTS}),
+        "rejoin": admin_command("rejoin", on=another_node()),
+        "status": admin_command("status", on=flags),
+    }
+    return {marker: html.escape(text) for marker, text in texts.items()}
 
 
 def _read(name: str) -> str:

@@ -335,7 +335,7 @@ async function selectRange(first, last) {
 
 // Shows the revert command with these options, or hides it if there are none.
 function showRevert(options) {
-  const words = ["neumann-admin", "revert", ...options, ...(status.data_dir ? ["--data-dir", status.data_dir] : [])];
+  const words = adminWords("revert", ...options);
   const hasNul = words.some((word) => word.includes("\0")); // a shell would cut the name short
   if (hasNul) setText(byId("selection-warning"), NO_COMMAND);
   byId("revert").hidden = !options.length || hasNul;

@@ -40,11 +40,22 @@ function quoted(word) {
   return `$'${word.replace(/['\\!]/g, octal).replace(INVISIBLE, octal)}'`;
 }
 
-// Adds --data-dir to a command for an embedded store, which has no configuration file to be found by.
-function forThisStore(command) {
-  if (!status.data_dir || / --(data-dir|admin)\b/.test(command)) return command;
-  return `${command} --data-dir ${quoted(status.data_dir)}`;
+// Returns the words of a command for this node: `words`, and then the options that name its store. page.py has put those
+// into the page, with placeholders for what only a signed-in user may know.
+function adminWords(name, ...words) {
+  const options = JSON.parse(byId("command-options").content)[name];
+  const known = {
+    "--repo": name === "restore" ? "" : (listing?.repo ?? options["--repo"]), // a restore has it among its `words`
+    "--encryption-key-file": status.encryption_key_file,
+  };
+  const added = Object.entries(options).map(([option, value]) => [option, value && (known[option] ?? value)]);
+  return ["neumann-admin", name, ...words, ...added.filter(([, value]) => value).flat()];
 }
+
+const adminCommand = (...words) =>
+  adminWords(...words)
+    .map(quoted)
+    .join(" ");
 
 // Formats milliseconds in the largest unit that fits, such as "3 min".
 function duration(time) {

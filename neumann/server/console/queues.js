@@ -34,7 +34,7 @@ function showQueues(metrics) {
       now - counted > COUNTS_FRESH_MS && `Counted ${duration(now - counted)} ago.`,
       omitted && `Queues that are not shown: ${formatCount(omitted)}.`,
       [...queues.values()].some((jobs) => jobs.failed) &&
-        `To list the failed jobs, run: ${forThisStore("neumann-admin jobs --failed")}`,
+        `To list the failed jobs, run: ${adminCommand("jobs", "--failed")}`,
     ]
       .filter(Boolean)
       .join(" "),
