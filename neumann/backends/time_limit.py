@@ -13,6 +13,7 @@ from queue import Empty, SimpleQueue
 from typing import TypeVar
 
 from neumann.backends.outages import abandoned
+from neumann.remedy import with_current_flags
 
 T = TypeVar("T")
 
@@ -50,7 +51,7 @@ class TimeLimit:
                 outcomes.put(error)
 
         self.check()
-        threading.Thread(target=work, name="limited read", daemon=True).start()
+        threading.Thread(target=with_current_flags(work), name="limited read", daemon=True).start()
         try:
             outcome = outcomes.get(timeout=max(0.0, self._deadline_s - time.monotonic()))
         except Empty:
