@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import neumann.sync
+from neumann.backup.restore.automatic_restore import MANY_TIMELINES_NOTE
 from neumann.env.files import RECORD_BYTES_MAX
 from neumann.errors import RefusedByState
 from neumann.format import history as history_format
@@ -17,6 +18,17 @@ from tests.support.cluster import BIN
 from tests.support.many_starts import KEY, TABLE, after_restore, write_starts
 
 pytestmark = pytest.mark.integration
+
+
+@pytest.mark.parametrize(("timelines", "is_warned"), [(4999, False), (5000, True)])
+def test_a_start_warns_of_many_timelines(tmp_path, caplog, timelines, is_warned):
+    # The start itself adds the last timeline.
+    write_starts(tmp_path / "repo", runs=1, expired=timelines - 2)
+
+    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", restore_if_missing=True) as db:
+        assert db.get(TABLE, KEY).value == 1
+
+    assert (MANY_TIMELINES_NOTE in caplog.text) == is_warned
 
 
 @pytest.fixture
