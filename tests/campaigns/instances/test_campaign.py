@@ -32,6 +32,11 @@ def test_the_rule_holds_in_a_rare_history(seed):
     simulate(seed, has_exit_handlers=False)
 
 
+def test_the_rule_holds_while_history_files_expire():
+    """Every fourth seed has a short retention."""
+    assert simulate(11).counts["expired history file"]
+
+
 def test_a_seed_repeats_exactly():
     assert simulate(2).events == simulate(2).events
 
