@@ -57,7 +57,7 @@ def open_as(name: str, directory: Path) -> neumann.sync.Store:
 
 def shape(line: str) -> list[str]:
     """Return the words of a line of output, without the parts that may differ from the page."""
-    return VARYING.sub("N", line.replace(" --data-dir data", "").replace("<", "")).split()
+    return VARYING.sub("N", line.replace("<", "")).split()
 
 
 def follow(section: str, directory: Path, since: int = 0, until: int = 0) -> None:
@@ -78,7 +78,7 @@ def follow(section: str, directory: Path, since: int = 0, until: int = 0) -> Non
                 if printed_runs:  # Like a reader, use the run that an earlier command has printed.
                     command = RUN.sub(printed_runs[0], command)
                 words = shlex.split(BOUNDS.sub(f"--from {since} --to {until}", command))
-                printed = must(["env", "-C", directory, BIN / "neumann-admin", *words, "--data-dir", "data"])
+                printed = must(["env", "-C", directory, BIN / "neumann-admin", *words])
                 printed_runs += RUN.findall(printed)
                 assert_printed(shown, printed)
 
