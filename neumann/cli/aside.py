@@ -12,10 +12,10 @@ from neumann.backup.data_directory import swap
 from neumann.backup.restore.init_cluster import left_by
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.data_directory import changing, find_node
+from neumann.cli.data_directory import changing, find_node, with_recorded_tls
 from neumann.cli.options import NodeOptions
 from neumann.cli.peer_names import NameWarnings
-from neumann.cli.recovery import begin, report_lines, warn_before_prompt, with_recorded_tls
+from neumann.cli.recovery import begin, report_lines, warn_before_prompt
 from neumann.env.clock import RealClock
 from neumann.env.disk import RealDisk
 from neumann.env.owner import give_to_owner
@@ -72,8 +72,6 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
         call.confirm(question, yes)
 
         report = begin(config, warnings, aside=aside.path, are_peers_unknown=call.config is None)
-        for warning in report.warnings:
-            output.remark(f"warning: {warning}")
         replaced = report.adopted.aside_id if report.adopted else ""
         text += f" as timeline {report.base.history.timeline}"
         steps = report_lines(call, report, config)
