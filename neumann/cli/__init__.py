@@ -50,6 +50,7 @@ What commands print:
     restore_summary.py   the plan and the result of a restore, and their JSON
     restore_text.py      the same as text
     next_steps.py        the steps that follow a restore
+    restored_store.py    the options with which those steps reach the restored store
     peer_names.py        warnings about peers whose names do not resolve
 
 Configuration and process:

@@ -47,7 +47,9 @@ def follow(cluster, text):
 
         for member in members:
             if command:
-                printed = member.must_admin(*shlex.split(command), timeout_s=330)
+                printed = member.must_admin(
+                    *shlex.split(command.replace("FILE", str(member.config))), timeout_s=330
+                )
             elif prose.startswith("stop "):
                 member.stop()
             elif prose.startswith("start "):
