@@ -148,6 +148,23 @@ def test_the_own_log_goes_further_than_the_archive(tmp_path: Path) -> None:
     assert rows_in(DISK, cluster.root) == cluster.rows
 
 
+def test_the_note_on_the_own_log_holds_after_the_restore(tmp_path: Path) -> None:
+    """Bug: it named only the data directory, whose log the restore had by then moved to aside/."""
+    cluster = Cluster.fresh(DISK, str(tmp_path), 1)
+    cluster.put("a", 1)
+    cluster.seal()
+    cluster.put("b", 2)
+    cluster.log.close()
+    options = restore_options(LATEST, cluster)
+    report = run_restore(options)
+    (note,) = report.plan.notes
+
+    aside = f"{cluster.paths.aside}/{report.adopted.aside_id}"
+    run_restore(options.replace(include_tail=aside, timeline=note.rpartition("--timeline ")[2]))
+
+    assert rows_in(DISK, cluster.root) == cluster.rows
+
+
 def test_a_corrupt_local_log_hinders_no_restore(tmp_path: Path) -> None:
     """Many restores happen because a disk is corrupt."""
     cluster = Cluster.fresh(DISK, str(tmp_path), 1)
