@@ -12,7 +12,7 @@ from neumann.backup.data_directory import swap
 from neumann.backup.restore.init_cluster import left_by
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.data_directory import changing, find_node, with_recorded_tls
+from neumann.cli.data_directory import changing, find_node, node_config, with_recorded_tls
 from neumann.cli.options import NodeOptions
 from neumann.cli.peer_names import NameWarnings
 from neumann.cli.recovery import begin, report_lines, warn_before_prompt
@@ -65,13 +65,14 @@ def aside_return(call: Call, aside_id: str, data_dir: str | None, yes: bool) -> 
         # The node has advanced since a restore replaced that state, so it must become a new timeline.
         call.note(f"this is the state that the restore of {time_text(later_restore.time_ns, 3)} left")
         config = find_node(call, NodeOptions(root))
-        if call.config is None:
+        is_configured = node_config(call, root) is not None
+        if not is_configured:
             config = with_recorded_tls(config)
         warnings = NameWarnings(config.node.others)
         warn_before_prompt(config, warnings, yes)
         call.confirm(question, yes)
 
-        report = begin(config, warnings, aside=aside.path, are_peers_unknown=call.config is None)
+        report = begin(config, warnings, aside=aside.path, are_peers_unknown=not is_configured)
         replaced = report.adopted.aside_id if report.adopted else ""
         text += f" as timeline {report.base.history.timeline}"
         steps = report_lines(call, report, config)

@@ -30,6 +30,9 @@ INIT = "init-cluster", "--bootstrap", "--new-timeline"
 def test_only_a_copy_of_a_running_member_is_replaced_beside_its_cluster(tmp_path, monkeypatch, tls):
     monkeypatch.chdir(tmp_path)
     os.mkdir("repo")
+    if tls:  # The machine also has a server, whose configuration says nothing about the members.
+        (tmp_path / "server.toml").write_text(f'[node]\nid = "server"\ndata_dir = "{tmp_path}/server"\n')
+        monkeypatch.setattr("neumann.cli.settings.DEFAULT_PATH", str(tmp_path / "server.toml"))
     peers = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
 
     def admin(*words):
