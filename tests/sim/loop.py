@@ -28,6 +28,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, cast
 from weakref import WeakSet
 
+from neumann.remedy import NO_FLAGS, set_process_flags
 from tests.sim.disk import SimCrash
 
 START_S = 1000.0
@@ -183,6 +184,8 @@ class SimLoop:
     """
 
     def __init__(self) -> None:
+        set_process_flags(NO_FLAGS)  # Simulated nodes advise as the default server does, also outside pytest.
+
         self.steps = 0
         self._as_asyncio = cast(asyncio.AbstractEventLoop, self)
         self.failure: BaseException | None = None
