@@ -195,6 +195,8 @@ class Site:
 
         # Compare the outputs without their empty lines.
         output = "".join(f"{printed}\n" for printed in ended.out.splitlines() if printed)
+        if member := self.member(machine):  # Its file stands for the default one, which no command names.
+            output = output.replace(f" --config {member.config}", "")
         expected = re.sub(r"(?m)^\n", "", self.adapted(typed.printed, machine))
         if not pattern(expected).fullmatch(output):
             self.problems.append(f"{where}printed\n{output}\nand not\n{expected}")
