@@ -13,7 +13,8 @@ copy.py       copies a repository to a second location; copy_selection.py choose
               copy_log.py transfers the log, copy_retired.py the marker files of retired timelines, and
               copy_check.py checks that `latest` can be restored there
 copy_lag.py   finds the oldest write that no copy has
-standing.py   what a restore of `latest` would do with a running cluster's timeline, or with a directory
+standing.py   what a restore of `latest` would do with a running cluster's timeline
+directory_verdict.py  whether an embedded node keeps its data directory, or replaces it with `latest`
 
 retention/       the retention policy
 restore/         plans and executes a restore, with the next three packages

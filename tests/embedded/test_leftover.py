@@ -29,7 +29,7 @@ from neumann.backends.keys import create_key_file
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.search import client_writes
 from neumann.backup.data_directory.adopt import read_identity
-from neumann.backup.standing import Leftover
+from neumann.backup.directory_verdict import Leftover
 from neumann.embedded.leftover import compare, set_aside
 from neumann.embedded.options import config_of
 from neumann.env.disk import RealDisk

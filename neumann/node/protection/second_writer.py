@@ -10,7 +10,7 @@ from functools import partial
 
 from neumann.backends.base import Backend
 from neumann.backup.archive import writer
-from neumann.backup.standing import COPY
+from neumann.backup.directory_verdict import COPY
 from neumann.env.loggers import get_logger
 from neumann.errors import NeumannError, WrongHistory
 from neumann.node.protection import seen_rivals

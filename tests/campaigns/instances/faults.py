@@ -85,7 +85,7 @@ FAULTS = {
         rules=("refused",),
         patches=[
             _patch(
-                "backup.standing:_is_left_behind",
+                "backup.directory_verdict:_is_left_behind",
                 "return True",
                 "return any(writes_in(archive, Span(one.timeline)) is Writes.SOME for one in split.theirs)",
             )
@@ -100,7 +100,11 @@ FAULTS = {
         seed=1,
         rules=("stale",),
         patches=[
-            _patch("backup.standing:_standing_on_latest", "return Leftover.OLD_IMAGE", "return Leftover.KEPT")
+            _patch(
+                "backup.directory_verdict:_standing_on_latest",
+                "return Leftover.OLD_IMAGE",
+                "return Leftover.KEPT",
+            )
         ],
     ),
     "stray-copy-replaces-production": Fault(
