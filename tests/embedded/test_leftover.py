@@ -29,7 +29,7 @@ from neumann.backends.keys import create_key_file
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.search import client_writes
 from neumann.backup.data_directory.adopt import read_identity
-from neumann.backup.directory_verdict import Leftover
+from neumann.backup.directory_verdict import DirectoryVerdict
 from neumann.embedded.leftover import compare, set_aside
 from neumann.embedded.options import config_of
 from neumann.env.disk import RealDisk
@@ -125,8 +125,8 @@ def roll_repository_back_to_a():
 
 
 def test_an_outdated_directory_is_set_aside_and_restored():
-    assert decision("A") is Leftover.OUTDATED
-    assert decision("B") is Leftover.KEPT
+    assert decision("A") is DirectoryVerdict.OUTDATED
+    assert decision("B") is DirectoryVerdict.KEPT
 
     with open_store("A") as db:
         db.put("t", "again", 1)
@@ -137,7 +137,7 @@ def test_an_outdated_directory_is_set_aside_and_restored():
 
     # Now B is the outdated one. After its next run, so is a copy of the running A.
     assert run_on("B", "last") == ["a", "again", "b", "last"]
-    assert decision("crashed") is Leftover.OUTDATED
+    assert decision("crashed") is DirectoryVerdict.OUTDATED
 
 
 def test_a_directory_with_a_write_that_the_repository_lacks_is_kept(caplog):
@@ -167,20 +167,20 @@ def test_a_directory_is_kept_if_the_repository_has_lost_its_write_but_not_the_lo
     with_write = next(segment for segment in reversed(earlier) if any(client_writes(archive, segment)))
     os.unlink(with_write.path)
 
-    assert decision("B") is Leftover.KEPT
+    assert decision("B") is DirectoryVerdict.KEPT
 
 
 def test_a_directory_is_kept_if_a_copy_has_archived_other_writes_at_its_indexes():
     write_locally("blank", "other")
-    assert decision("blank") is Leftover.KEPT
+    assert decision("blank") is DirectoryVerdict.KEPT
 
 
 def test_a_copy_is_told_from_the_original_after_their_log_has_expired():
     write_locally("blank", "other")
     delete_archived_log(timeline_number=1)
 
-    assert decision("A") is Leftover.OUTDATED
-    assert decision("blank") is Leftover.KEPT
+    assert decision("A") is DirectoryVerdict.OUTDATED
+    assert decision("blank") is DirectoryVerdict.KEPT
 
 
 def test_a_script_that_only_reads_does_not_keep_an_outdated_directory():
@@ -198,32 +198,32 @@ def test_a_stray_writer_beside_an_idle_store_replaces_nothing():
         os.kill(pid, signal.SIGKILL)
         wait_until(lambda: node_pid("B") not in (0, pid), "the node process is restarted")
         assert keys(db) == ["a", "b"]
-    assert decision("B") is Leftover.KEPT
+    assert decision("B") is DirectoryVerdict.KEPT
 
     # An operator can decide against B.
     copy("repo", "undecided")
     retire(timeline_of("B"))
-    assert decision("B") is Leftover.OUTDATED
+    assert decision("B") is DirectoryVerdict.OUTDATED
 
     # After the opposite decision, B stays until a successor has run.
     shutil.rmtree("repo")
     os.rename("undecided", "repo")
     retire(timeline_of("stray"))
-    assert decision("B") is Leftover.KEPT
+    assert decision("B") is DirectoryVerdict.KEPT
     assert run_on("successor") == ["a", "b"]
-    assert decision("B") is Leftover.OUTDATED
+    assert decision("B") is DirectoryVerdict.OUTDATED
 
 
 def test_an_ancestor_and_a_sibling_are_replaced_after_a_run_without_writes():
     neumann.Repository("repo").restore("sibling", until="latest")
-    assert decision("sibling") is Leftover.KEPT
+    assert decision("sibling") is DirectoryVerdict.KEPT
 
     assert run_on("reader") == ["a", "b"]
-    assert decision("B") is Leftover.OUTDATED
-    assert decision("sibling") is Leftover.OUTDATED
+    assert decision("B") is DirectoryVerdict.OUTDATED
+    assert decision("sibling") is DirectoryVerdict.OUTDATED
 
     write_locally("sibling", "local")
-    assert decision("sibling") is Leftover.KEPT
+    assert decision("sibling") is DirectoryVerdict.KEPT
 
 
 def test_a_restored_directory_that_never_ran_is_replaced_if_its_parent_has_continued():
@@ -238,7 +238,7 @@ def test_a_restore_to_an_earlier_time_elsewhere_undoes_only_uploaded_writes():
     assert run_on("B") == ["c"]
 
     write_locally("A", "local")
-    assert decision("A") is Leftover.KEPT
+    assert decision("A") is DirectoryVerdict.KEPT
 
 
 @pytest.mark.parametrize(
@@ -281,7 +281,7 @@ def test_a_directory_that_was_just_restored_to_an_earlier_time_is_kept():
 
 
 def test_a_directory_that_never_held_a_row_counts_as_empty():
-    assert decision("blank") is Leftover.EMPTY
+    assert decision("blank") is DirectoryVerdict.EMPTY
     write_locally("foreign")
     assert run_on("foreign") == ["a", "b"]
 
@@ -342,8 +342,8 @@ def test_a_member_of_a_cluster_is_never_compared():
     ):
         db.put("t", "k", 1)
 
-    assert decision("a", node_id="a") is Leftover.KEPT
-    assert decision("b", node_id="b") is Leftover.KEPT
+    assert decision("a", node_id="a") is DirectoryVerdict.KEPT
+    assert decision("b", node_id="b") is DirectoryVerdict.KEPT
 
 
 def test_a_learner_that_is_only_in_the_log_is_another_member():
@@ -355,7 +355,7 @@ def test_a_learner_that_is_only_in_the_log_is_another_member():
         wait_until(lambda: os.path.exists("b/raft/vote"), "the learner has joined")
         db.index()
 
-    assert decision("a", node_id="a") is Leftover.KEPT
+    assert decision("a", node_id="a") is DirectoryVerdict.KEPT
 
 
 def test_the_restore_and_the_comparison_use_the_key():
@@ -381,7 +381,7 @@ def test_rows_that_expire_while_a_script_reads_do_not_make_a_directory_diverge(t
     tomorrow = os.environ | {"PYTHONPATH": str(tmp_path), "AHEAD_S": str(DAY_S)}
     subprocess.run([sys.executable, "-c", script], env=tomorrow, check=True)
 
-    assert decision("B") is Leftover.OUTDATED
+    assert decision("B") is DirectoryVerdict.OUTDATED
 
 
 @pytest.mark.parametrize("writer", ["B", "sibling"])
@@ -403,7 +403,7 @@ def test_a_restored_directory_that_starts_late_hides_no_write_whose_log_has_expi
         if segment.first_index <= last_written_index:
             os.unlink(segment.path)
 
-    assert decision("late") is Leftover.OUTDATED
+    assert decision("late") is DirectoryVerdict.OUTDATED
     with pytest.raises(Unavailable), neumann.sync.open("late", protect="repo") as db:
         db.put("t", "stale", 1)
     assert run_on("new") == ["a", "b", "later"]
@@ -415,6 +415,6 @@ def test_a_restore_to_an_earlier_time_stands_after_the_undone_log_has_expired():
     run_on("C", "c")
     delete_archived_log(timeline_number=2)
 
-    assert decision("B") is Leftover.OUTDATED
+    assert decision("B") is DirectoryVerdict.OUTDATED
     write_locally("B", "local")
-    assert decision("B") is Leftover.KEPT
+    assert decision("B") is DirectoryVerdict.KEPT

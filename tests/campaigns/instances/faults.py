@@ -101,9 +101,9 @@ FAULTS = {
         rules=("stale",),
         patches=[
             _patch(
-                "backup.directory_verdict:_standing_on_latest",
-                "return Leftover.OLD_IMAGE",
-                "return Leftover.KEPT",
+                "backup.directory_verdict:_judge_on_latest",
+                "return DirectoryVerdict.OLD_IMAGE",
+                "return DirectoryVerdict.KEPT",
             )
         ],
     ),
