@@ -71,14 +71,13 @@ async def test_flush(tmp_path: Path, jobs: RealJobs) -> None:
     log = Log(HISTORY.base)
     add_puts(log, "b", "a")  # entries 1 and 2, at time 1000
     log.add_special(Noop())
-    add_puts(log, "c", "b")  # entries 4 and 5, at time 1002
+    add_puts(log, "c", "b")  # entries 4 and 5, at time 1002; the first had no effect
 
     result = await jobs.run(FLUSH, flush_params(tmp_path, log, skipped=[4]))
 
     assert rows_of(tmp_path, result["table"]) == [
         ("t\0a", (b"\x01", 2, 1000)),
         ("t\0b", (b"\x01", 5, 1002)),
-        ("t\0c", (b"\x01", 4, 1002)),
     ]
 
 
