@@ -16,6 +16,7 @@ import pytest
 
 from tests.support import awkward
 from tests.support.cluster import must, run
+from tests.support.environment import module_command
 
 ROOT = Path(__file__).parents[1]
 PROXIES = {"http_proxy": "http://127.0.0.1:1", "ALL_PROXY": "socks5://127.0.0.1:1", "no_proxy": "mirror"}
@@ -119,3 +120,14 @@ def test_a_virtual_environment_lists_directories_in_the_chosen_order(tmp_path, p
     for order, names in ("sorted", "abcde"), ("reversed", "edcba"):
         must(["env", "-C", ROOT, python, "-m", "tests.support.listing_order", order])
         assert must(["env", "-C", tmp_path, python, "-c", list_in_two_ways]).strip() == 2 * names
+
+
+@pytest.mark.integration
+def test_a_restarted_campaign_ignores_the_checkout_in_the_working_directory(tmp_path: Path) -> None:
+    """Bug: the campaigns that restart Python ran the packages of the current directory."""
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests/__init__.py").write_text("raise SystemExit('imported the other checkout')")
+
+    ended = run(["env", "-C", tmp_path, *module_command("tests.campaigns.advice"), "--help"])
+
+    assert ended.code == 0, ended.err

@@ -19,7 +19,7 @@ from contextlib import redirect_stdout
 
 from tests.campaigns.hosts import cache, containment, scenes
 from tests.campaigns.hosts.site import ENVIRON, Site
-from tests.support.environment import download_settings, environment, isolate
+from tests.support.environment import download_settings, environment, isolate, module_command
 
 TOOLS = ("curl", "debootstrap", "ip", "ssh")
 Scene = Callable[[Site], None]
@@ -80,7 +80,7 @@ def main() -> int:
     if not options.contained:
         with environment(download_settings()):
             cache.build(reuse=options.reuse)
-        command = [sys.executable, "-m", __package__, "--contained", *options.scenes]
+        command = [*module_command(__package__), "--contained", *options.scenes]
         return containment.run_contained(command, ENVIRON)
 
     # The second process, inside those namespaces, runs the scenes.

@@ -10,12 +10,12 @@ import itertools
 import json
 import re
 import subprocess
-import sys
 import time
 import urllib.request
 from typing import NamedTuple
 
 import neumann.sync
+from tests.support.environment import module_command
 from tests.support.pages import DOCS, blocks
 from tests.support.remotes import BUCKET, Store
 
@@ -58,7 +58,7 @@ class Operator:
 
     def start_s3(self):
         """Start a mock S3 server with one bucket, and write its settings to s3.env for the guide."""
-        command = ["setpriv", "--pdeathsig=KILL", sys.executable, "-m", "tests.support.moto_server"]
+        command = ["setpriv", "--pdeathsig=KILL", *module_command("tests.support.moto_server")]
         command += ["-H", self.cluster.host, "-p", str(S3_PORT)]
         self.s3 = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 

@@ -17,6 +17,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from tests.support.environment import module_command
+
 _INSIDE = "TESTS_IN_FAULTS_WORLD"  # an environment variable that only the process in the world has
 _PACKAGE_OF_TOOL = {
     "ip": "iproute2",
@@ -47,7 +49,7 @@ def enter(module: str) -> None:
     if os.environ.get(_INSIDE):
         return
     environ = {**os.environ, _INSIDE: "1"}
-    command = [*_UNSHARE, sys.executable, "-m", module, *sys.argv[1:]]
+    command = [*_UNSHARE, *module_command(module), *sys.argv[1:]]
     os.execvpe(command[0], command, environ)
 
 

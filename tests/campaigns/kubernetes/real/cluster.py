@@ -16,7 +16,7 @@ from pathlib import Path
 
 import neumann
 from tests.campaigns.soak.world import must
-from tests.support.environment import download_settings
+from tests.support.environment import download_settings, module_command
 from tests.support.polling import wait_until
 from tests.support.releases import RELEASED, ROOT
 
@@ -71,7 +71,7 @@ def enter(module, root, images):
         build = [_HERE / "images", images, neumann.__version__, OLD_VERSION, commit]
         subprocess.run([*_CONFINED, *build], env=os.environ | download_settings(), check=True)
 
-    rerun = ["env", f"--chdir={os.getcwd()}", f"{_INSIDE}=1", sys.executable, "-m", module, *sys.argv[1:]]
+    rerun = ["env", f"--chdir={os.getcwd()}", f"{_INSIDE}=1", *module_command(module), *sys.argv[1:]]
     command = [*_CONFINED, _HERE / "isolated", root, _HERE / "control-plane", root, *rerun]
     code = subprocess.run(command).returncode
 
