@@ -19,6 +19,7 @@ import pytest
 
 import neumann.sync
 from neumann.cli import settings
+from neumann.errors import ConfigError
 from tests.support.cli import NEUMANN, run_admin
 from tests.support.cluster import BIN, Member, must
 from tests.support.ports import free_ports
@@ -223,6 +224,21 @@ def test_an_embedded_store_with_its_own_id(source, steps_of, paste, tmp_path):
     with neumann.sync.open(tmp_path / "old", node_id="n1", protect=tmp_path / "repo") as db:
         assert paste(steps) == ["resume-writes", "status"]
         db.put("t", "k", 2)
+
+
+@pytest.mark.parametrize(("data_dir", "applies"), [("unused", True), ("link", True), ("server", False)])
+def test_the_default_configuration_beside_an_embedded_store(source, tmp_path, monkeypatch, data_dir, applies):
+    """Bug: it was ignored even if it described that store, so a restore after a loss lacked the node's id."""
+    (tmp_path / "link").symlink_to("old")
+    shutil.copytree(tmp_path / "old/raft", tmp_path / "server/raft")
+    (tmp_path / "default.toml").write_text(f'[node]\nid = "n1"\ndata_dir = "{tmp_path / data_dir}"\n')
+    monkeypatch.setattr(settings, "DEFAULT_PATH", str(tmp_path / "default.toml"))
+    for lost in ("raft", "store"):
+        shutil.rmtree(tmp_path / "old" / lost)
+
+    result = run_admin(["restore", *source, "--data-dir", tmp_path / "old"], {}, monkeypatch)
+
+    assert result.code == (0 if applies else ConfigError.exit_code), result
 
 
 # --- copies --------------------------------------------------------------------------------------
