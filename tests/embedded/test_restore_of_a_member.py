@@ -73,6 +73,8 @@ def test_only_a_copy_of_a_running_member_is_replaced_beside_its_cluster(tmp_path
         n3 = open_member("n3")
         n3.ready(wait_s=60)
         assert admin(*RESTORE, "--data-dir", "n3").code == InUse.exit_code
+        # Bug: with --make-latest, the copy wrote its timeline into the cluster's repository.
+        assert admin(*RESTORE, "--data-dir", "restored", "--make-latest").code == InUse.exit_code
         for copy, command in copies.items():
             accepted = admin(*command, "--data-dir", copy, "--quiet")
             assert accepted.code == 0, accepted

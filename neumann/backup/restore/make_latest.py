@@ -14,9 +14,10 @@ from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.files.retire import open_timelines
 from neumann.backup.restore.destination import RestorePlan
 from neumann.backup.restore.execute import RestoreReport
+from neumann.backup.restore.peers import PeerReplies
 from neumann.backup.restore.plan import check_repository_alone
 from neumann.env.interfaces import Disk
-from neumann.errors import BadInput, RefusedByState
+from neumann.errors import BadInput, InUse, RefusedByState
 from neumann.format import history as history_format
 from neumann.format import names
 from neumann.format.history import History
@@ -34,6 +35,16 @@ def require_repeatable(plan: RestorePlan) -> None:
             remedy="leave it out, and start a node on the restored directory",
         )
     check_repository_alone(plan)
+
+
+def refuse_copy(plan: RestorePlan, peers: PeerReplies) -> None:
+    """Refuse the copy of a member that is running, because the repository is that of its cluster."""
+    if peers.is_copy:
+        raise InUse(
+            f"{plan.destination.node_id} runs in another directory, and --make-latest would change the "
+            "repository of its cluster",
+            remedy="for a copy, leave out --make-latest; to roll the cluster back, stop all its nodes first",
+        )
 
 
 def upload_history(disk: Disk, report: RestoreReport, repository: RepositoryFiles) -> None:
