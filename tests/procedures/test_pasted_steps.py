@@ -283,5 +283,14 @@ def test_a_clone_of_an_embedded_store(site, source, steps_of, paste, tmp_path):
         db.put("t", "k", 2)
 
 
+def test_an_unrecognized_copy_is_named_before_a_node_is_stopped(source, steps_of, tmp_path):
+    """Bug: the steps for a copy said to stop the original, and to set the data of its peers aside."""
+    copy = shutil.copytree(tmp_path / "old", tmp_path / "copy")
+
+    for options in (["--dry-run"], []):
+        steps = steps_of("restore", *source, "--data-dir", copy, *options)
+        assert str(copy) in next(line for line in steps.splitlines() if "stop " in line)
+
+
 def test_a_directory_to_look_at(site, source, steps_of, paste):
     assert paste(steps_of("restore", *source, "--to", site.data)) == ["tables"]
