@@ -171,3 +171,25 @@ async def test_no_empty_cluster_is_created_beside_a_peer_with_other_tls_settings
             await env.jobs.close()
 
     assert not (tmp_path / "n2/raft").exists()
+
+
+async def test_a_members_own_address_is_queried_together_with_its_peers():
+    """Bug: it was queried after them, so a restore waited twice for a site that was lost."""
+    own, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
+    events = []
+
+    class RecordingNet(RealNet):
+        async def call(self, *arguments):
+            events.append("begin")
+            try:
+                return await super().call(*arguments)
+            finally:
+                events.append("end")
+
+    net = RecordingNet(None)
+    try:
+        await query_peers(net, Roster(unlisted={"n2": peer}, node_id="n1", own_addresses=(own,)), b"cluster")
+    finally:
+        await net.close()
+
+    assert events == ["begin", "begin", "end", "end"]
