@@ -23,7 +23,7 @@ EXECUTED = {
     "guides/http.md": {"console", "haproxy", "js", "nginx"},  # test_http_page.py, test_balancers.py
     "guides/import-and-export.md": {"console"},  # test_import_page.py
     "guides/standard-tools.md": {"bash", "console", "toml"},  # test_standard_tools_page.py
-    "guides/repositories.md": {"sh", "toml"},  # test_repositories_page.py
+    "guides/repositories.md": {"python", "sh", "toml"},  # test_repositories_page.py
     "guides/undo.md": {"console", "python"},  # test_undo_page.py
     "runbook.md": {"console", "python", "toml"},  # test_runbook_page.py, test_full_disk.py
     "internals/tour.md": {"python", "sh"},  # test_tour.py

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import shlex
+import sys
 import time
 from datetime import UTC, datetime
 
@@ -35,7 +36,6 @@ def run_block(tmp_path, monkeypatch):
     def run(word, replaced=()):
         [text] = [block.text for block in blocks(DOCS / "guides/repositories.md") if word in block.text]
         replacements = {
-            "pip install": ": pip install",  # `:` makes the shell skip it.
             "aws ": f"{shlex.join(remotes.aws_command())} ",
             "deploy/": f"{DOCS.parent}/deploy/",
             "/mnt/": f"{tmp_path}/",
@@ -48,6 +48,10 @@ def run_block(tmp_path, monkeypatch):
             (tmp_path / "config.toml").write_text(f'[node]\nid = "n1"\ndata_dir = "{tmp_path}/n1"\n{text}')
             monkeypatch.setenv("NEUMANN_CONFIG", str(tmp_path / "config.toml"))  # Later commands read it.
             text = "neumann-admin config-check config.toml"
+        elif text.startswith("import "):
+            # A base installation lacks the packages of the commands.
+            program = f"import sys\nsys.modules.update(click=None, aiohttp=None)\n{text}"
+            text = shlex.join([sys.executable, "-c", program])
         must(["env", "-C", tmp_path, "bash", "-ec", text], {"PATH": f"{BIN}:{os.environ['PATH']}"})
 
     for key, port in zip(("LISTEN", "ADMIN_LISTEN"), free_ports(2), strict=True):
@@ -115,14 +119,17 @@ def test_the_lifecycle_rule_is_added_to_the_existing_ones(run_block):
         assert sorted(rules, key=lambda rule: rule["ID"]) == [existing_rule, shipped_rule]
 
 
-def test_a_plain_repository_gets_an_encrypted_copy(run_block, tmp_path):
+@pytest.mark.parametrize(
+    ("creation", "conversion"), [("key-create", "backup-copy"), ("key_create", "copy_to")]
+)
+def test_a_plain_repository_gets_an_encrypted_copy(run_block, tmp_path, creation, conversion):
     (tmp_path / "backup").mkdir()
     back_up_one_row(tmp_path / "data", str(tmp_path / "backup"))
     (tmp_path / "etc").mkdir()
 
-    run_block("key-create")
-    run_block("encryption_key_file")
-    run_block("backup-copy", [("s3://offsite/", "s3://backups/")])
+    run_block(creation)
+    run_block("encryption_key_file = ")
+    run_block(conversion, [("s3://offsite/", "s3://backups/")])
 
     copy = neumann.Repository("s3://backups/neumann", encryption_key_file=tmp_path / "etc/backup.key")
     with copy.open_at(until="latest") as restored:
