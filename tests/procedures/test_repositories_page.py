@@ -18,7 +18,7 @@ import pytest
 import neumann
 import neumann.sync
 from tests.support import programs, remotes
-from tests.support.cluster import BIN, must
+from tests.support.cluster import BIN, Cluster, must
 from tests.support.pages import DOCS, blocks
 from tests.support.ports import free_ports
 
@@ -134,3 +134,34 @@ def test_a_plain_repository_gets_an_encrypted_copy(run_block, tmp_path, creation
     copy = neumann.Repository("s3://backups/neumann", encryption_key_file=tmp_path / "etc/backup.key")
     with copy.open_at(until="latest") as restored:
         assert restored.get("cities", "berlin").value == "DE"
+
+
+def test_a_running_node_switches_to_the_encrypted_copy(run_block, tmp_path, monkeypatch):
+    for key in ("LISTEN", "ADMIN_LISTEN"):  # These would override the node's own addresses.
+        monkeypatch.delenv(f"NEUMANN_NODE__{key}")
+    plain, key_file = tmp_path / "backup", tmp_path / "etc/backup.key"
+    plain.mkdir()
+    key_file.parent.mkdir()
+    run_block("key-create")
+
+    with Cluster(tmp_path, ["n1"], {"backup": {"protect": str(plain)}}) as cluster:
+        node = cluster["n1"]
+        cluster.start("--bootstrap")
+        node.must_request("PUT", "/kv/cities/before-the-copy", 1)
+        node.must_admin("backup")
+        run_block("backup-copy", [("s3://offsite/", "s3://backups/")])
+
+        # Only the old repository gets this row before the switch.
+        node.must_request("PUT", "/kv/cities/after-the-copy", 1)
+        node.must_admin("archive-flush")
+
+        encrypted = {"protect": "s3://backups/neumann", "encryption_key_file": str(key_file)}
+        node.write_config({node.id: node.address}, {"backup": encrypted})
+        node.must_admin("reload")
+        node.must_request("PUT", "/kv/cities/after-the-switch", 1)
+        node.must_admin("archive-check")
+
+    copy = neumann.Repository("s3://backups/neumann", encryption_key_file=key_file)
+    with copy.open_at(until="latest") as restored:
+        keys = {row.key for row in restored.scan("cities")}
+    assert keys == {"before-the-copy", "after-the-copy", "after-the-switch"}
