@@ -77,14 +77,14 @@ The modules:
 from neumann.raft import invariants
 from neumann.raft.config import InitialState, RaftConfig, Random
 from neumann.raft.core import Raft
-from neumann.raft.log import Extent, FrameLog, Run
+from neumann.raft.log import FrameLog, FrameRange, Run
 from neumann.raft.progress import Mode, Progress
 from neumann.raft.ready import Ready
 from neumann.raft.state import Role
 
 __all__ = [
-    "Extent",
     "FrameLog",
+    "FrameRange",
     "InitialState",
     "Mode",
     "Progress",

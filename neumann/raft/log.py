@@ -23,7 +23,7 @@ from neumann.format.frame import HEADER_BYTES, FrameHeader
 from neumann.format.ids import LogPoint
 
 
-class Extent(NamedTuple):
+class FrameRange(NamedTuple):
     """One local frame: its entries first_index to last_index, its term and its chain value."""
 
     first_index: int
@@ -121,12 +121,12 @@ class FrameLog:
         position = min(index_bound, term_bound) - 1
         return self._point(position) if position >= self._head else None
 
-    def frame_containing(self, index: int) -> Extent:
+    def frame_containing(self, index: int) -> FrameRange:
         """Return the frame that holds the entry `index`, which must be in this log."""
         assert self.base.index < index <= self.last.index
         position = bisect_left(self._ends, index, self._head)
         end = self._point(position)
-        return Extent(self._ends[position - 1] + 1, *end)
+        return FrameRange(self._ends[position - 1] + 1, *end)
 
     def previous_end(self, index: int) -> LogPoint:
         """Return the frame end (or base) directly before the frame that holds the entry `index`."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import pytest
 
 from neumann.format.ids import LogPoint
-from neumann.raft import Extent, FrameLog
+from neumann.raft import FrameLog, FrameRange
 from tests.raft.build import frames, log_of
 
 BASE = LogPoint(index=10, term=2, chain=0xBA5E)
@@ -38,8 +38,8 @@ def test_ends_and_frames_at_every_index() -> None:
     for frame, before in zip(FRAMES, ENDS, strict=False):
         header = frame.header
         for index in range(header.first_index, header.last_index + 1):
-            extent = Extent(header.first_index, header.last_index, header.term, header.chain)
-            assert log.frame_containing(index) == extent
+            expected = FrameRange(header.first_index, header.last_index, header.term, header.chain)
+            assert log.frame_containing(index) == expected
             assert log.previous_end(index) == before
 
 

@@ -219,13 +219,11 @@ class Narrator(World):
         self._report(f"base {_format_point(core.log.base)}")
         index = core.log.base.index
         while index < core.last.index:
-            extent = core.log.frame_containing(index + 1)
-            kind = self.nodes[name].frames[extent.first_index].header.kind
-            committed = ", committed" if extent.last_index <= core.commit_index else ""
-            self._report(
-                f"{_format_range(*extent[:2])} of term {extent.term}: {kind.name.lower()}{committed}"
-            )
-            index = extent.last_index
+            frame = core.log.frame_containing(index + 1)
+            kind = self.nodes[name].frames[frame.first_index].header.kind
+            committed = ", committed" if frame.last_index <= core.commit_index else ""
+            self._report(f"{_format_range(*frame[:2])} of term {frame.term}: {kind.name.lower()}{committed}")
+            index = frame.last_index
 
     def do_status(self, names: str = "") -> None:
         for node in self.nodes.values():
