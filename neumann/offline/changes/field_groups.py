@@ -20,7 +20,7 @@ from neumann.client.undo.row_change import RowChange
 from neumann.format.times import NS_PER_S
 from neumann.offline.changes.field_tally import FieldTally, FrequentValue
 from neumann.offline.changes.groups import SAMPLES_LISTED, Group, SeriesPart, divide_series, group_of, part_of
-from neumann.offline.changes.result import Extent
+from neumann.offline.changes.result import ReadRange
 from neumann.offline.changes.tally import Series, spread
 
 VALUES_LISTED = 8
@@ -32,38 +32,40 @@ _STANDOUT_FACTOR = 5
 """A value stands out if it is this many times as frequent as any value that is not listed."""
 
 
-def groups_of_field(tally: FieldTally, extent: Extent, limit: int | None) -> list[Group]:
+def groups_of_field(tally: FieldTally, read_range: ReadRange, limit: int | None) -> list[Group]:
     """Return the groups of each program that updated the field, the busiest program first."""
     programs = [
-        (sum(series.sizes), _groups_of_program(series, tally, extent, limit)) for series in tally.series()
+        (sum(series.sizes), _groups_of_program(series, tally, read_range, limit)) for series in tally.series()
     ]
     return [group for _, groups in sorted(programs, key=lambda program: -program[0]) for group in groups]
 
 
-def _groups_of_program(series: Series, tally: FieldTally, extent: Extent, limit: int | None) -> list[Group]:
+def _groups_of_program(
+    series: Series, tally: FieldTally, read_range: ReadRange, limit: int | None
+) -> list[Group]:
     """Return the groups of one series: its frequent values, its periods, and, if needed, its total."""
-    part = part_of(series, range(len(series.indexes)), extent.since)
-    whole = group_of(part, tally, extent)._replace(usual={})
+    part = part_of(series, range(len(series.indexes)), read_range.since)
+    whole = group_of(part, tally, read_range)._replace(usual={})
     periods = [
-        part_of(series, positions, extent.since)
-        for positions in divide_series(series, extent, has_both_bounds=False)
+        part_of(series, positions, read_range.since)
+        for positions in divide_series(series, read_range, has_both_bounds=False)
     ]
 
     # One group for each frequent value, which takes the samples with that value.
     repeated = tally.frequent_values(part.likeness)
     frequent_values = list(islice(repeated, limit)) if limit else _notable_values(repeated, periods)
-    unused_samples = _samples_by_value(part, tally, extent)
+    unused_samples = _samples_by_value(part, tally, read_range)
     groups: list[Group] = []
     for frequent in frequent_values:
         samples = unused_samples.pop(match_key(frequent.value), None)
         if not samples:
-            samples = [frequent.sample.public(extent.cluster_id)]
+            samples = [frequent.sample.public(read_range.cluster_id)]
         groups.append(_group_of_value(whole, frequent, samples))
 
     # One group for each of the largest periods.
     listed_periods = _listed_periods(periods, [whole, *groups], limit or VALUES_LISTED)
     for period in listed_periods:
-        groups.append(group_of(period, tally, extent)._replace(usual={}, is_period=True))
+        groups.append(group_of(period, tally, read_range)._replace(usual={}, is_period=True))
 
     # The total. The changes that no value's group shows are its most useful samples.
     values_cover_all = sum(frequent.changes for frequent in frequent_values) >= whole.changes
@@ -75,10 +77,12 @@ def _groups_of_program(series: Series, tally: FieldTally, extent: Extent, limit:
     return groups
 
 
-def _samples_by_value(part: SeriesPart, tally: FieldTally, extent: Extent) -> dict[object, list[RowChange]]:
+def _samples_by_value(
+    part: SeriesPart, tally: FieldTally, read_range: ReadRange
+) -> dict[object, list[RowChange]]:
     """Return the samples of a part by the `match_key` of the field's new value, under None without one."""
     samples: dict[object, list[RowChange]] = {}
-    for sample in tally.samples(part.likeness, part.sampled, extent.cluster_id):
+    for sample in tally.samples(part.likeness, part.sampled, read_range.cluster_id):
         value = value_at(sample.after and sample.after.value, (tally.field,))
         key = None if value is MISSING else match_key(value)
         samples.setdefault(key, []).append(sample)

@@ -24,7 +24,7 @@ from neumann.client.undo.row_change import RowChange
 from neumann.offline.changes.bounds import Bound
 from neumann.offline.changes.change_builder import FIELDS_NAMED
 from neumann.offline.changes.rates import steady_parts
-from neumann.offline.changes.result import Extent
+from neumann.offline.changes.result import ReadRange
 from neumann.offline.changes.tally import Likeness, Series, Tally, spread
 
 SAMPLES_LISTED = 10
@@ -111,13 +111,13 @@ class SeriesPart(NamedTuple):
 
 
 def largest_groups(
-    tally: Tally, extent: Extent, limit: int, has_both_bounds: bool
+    tally: Tally, read_range: ReadRange, limit: int, has_both_bounds: bool
 ) -> tuple[list[Group], list[Omitted]]:
     """Return the `limit` groups with the most changes, oldest first, and the totals of all others."""
     parts = (
-        part_of(series, positions, extent.since)
+        part_of(series, positions, read_range.since)
         for series in tally.series()
-        for positions in divide_series(series, extent, has_both_bounds)
+        for positions in divide_series(series, read_range, has_both_bounds)
     )
 
     # A min-heap keeps the largest parts so far. Among equals, the part that came last is dropped first.
@@ -132,17 +132,17 @@ def largest_groups(
 
     listed = [part for _, _, part in sorted(largest, reverse=True)]
     listed.sort(key=lambda part: part.first_index)
-    return [group_of(part, tally, extent) for part in listed], [omitted[key] for key in sorted(omitted)]
+    return [group_of(part, tally, read_range) for part in listed], [omitted[key] for key in sorted(omitted)]
 
 
-def divide_series(series: Series, extent: Extent, has_both_bounds: bool) -> list[range]:
+def divide_series(series: Series, read_range: ReadRange, has_both_bounds: bool) -> list[range]:
     """Divide a series into ranges of positions, normally where its rate changes.
 
     If the user gave both bounds, and they are close together or are exactly those of a steady series, then
     the user is zooming in. The series is then cut into equal slices instead.
     """
     parts = steady_parts(series.times_ns, series.sizes, series.value_hashes)
-    since, until = extent.since.index, extent.until.index
+    since, until = read_range.since.index, read_range.until.index
     fills_window = len(parts) == 1 and (series.indexes[0] - 1, series.indexes[-1]) == (since, until)
     is_zooming_in = has_both_bounds and (fills_window or until - since <= _SLICES)
     if not is_zooming_in:
@@ -180,15 +180,15 @@ def _may_be_older(start: Bound, series: Series, positions: range) -> bool:
     return series.indexes[0] == start.index + 1 or times_ns[0] - start.time_ns <= 2 * longest_ns
 
 
-def group_of(part: SeriesPart, tally: Tally, extent: Extent) -> Group:
+def group_of(part: SeriesPart, tally: Tally, read_range: ReadRange) -> Group:
     """Complete a part to a group, with the samples and the other tables from the tally."""
-    samples = tally.samples(part.likeness, part.sampled, extent.cluster_id)
+    samples = tally.samples(part.likeness, part.sampled, read_range.cluster_id)
     tables = tally.tables(part.likeness, part.first_index, part.last_index)
     return Group(
         likeness=part.likeness,
         changes=part.changes,
         entries=part.entries,
-        since=index_before(part.likeness.kind, part.first_index, extent),
+        since=index_before(part.likeness.kind, part.first_index, read_range),
         until=part.last_index,
         first_ns=part.first_ns,
         last_ns=part.last_ns,
@@ -199,10 +199,10 @@ def group_of(part: SeriesPart, tally: Tally, extent: Extent) -> Group:
     )
 
 
-def index_before(kind: str, index: int, extent: Extent) -> int:
+def index_before(kind: str, index: int, read_range: ReadRange) -> int:
     """Return the index of the state before a change of this kind at `index`."""
     # A restore does not continue the entry before its own, but the state that it replaced.
-    return extent.since.index if kind == "restored" else index - 1
+    return read_range.since.index if kind == "restored" else index - 1
 
 
 def _usual_values(fields: Sequence[str], samples: Sequence[RowChange]) -> dict[str, Any]:
