@@ -253,7 +253,7 @@ def test_a_misplaced_filter_hides_no_row(tmp_path):
     # Overwrite the third filter with the second, which lacks the rows of the third.
     data = bytearray(path.read_bytes())
     index = index_of(bytes(data))
-    (source, size), (target, same_size) = index.filter_extent(1), index.filter_extent(2)
+    (source, size), (target, same_size) = index.filter_location(1), index.filter_location(2)
     assert size == same_size
     data[target : target + size] = data[source : source + size]
     path.write_bytes(data)
