@@ -25,7 +25,7 @@ def first_write_ns(repository: RepositoryFiles, history: History, after_ns: int)
     """Return the time of the first write after `after_ns`, or None if the archive has none.
 
     This searches the timeline of `history` and its ancestors, each up to the entry at which its child forked.
-    Missing or corrupt log is not reported here: node/protection/probe.py does that.
+    Missing or corrupt log is not reported here: node/protection/repository_probe.py does that.
     """
     catalog = open_log(repository)
     forks_ns = {record.parent: record.fork_time_ns for record in history.records}

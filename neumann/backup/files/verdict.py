@@ -7,8 +7,8 @@ the same conclusion from the same records. Three kinds of records contribute:
     condemned/    with `corrupt`: the table files that await a repair (damage.py)
     log/losses    the backups found corrupt, and those that share a file with one (restorable/losses.py)
 
-`log/losses` repeats what the marks in `condemned/` mean for each backup. So the leader's probe and a restore,
-which must make few requests, do not read the marks.
+`log/losses` repeats what the marks in `condemned/` mean for each backup. So the repository probe and a
+restore, which must make few requests, do not read the marks.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Records the end of each segment that an automatic restore has verified, so the node need not read it.
 
 Until its first backup, the restored node has to confirm that those segments still lead to its timeline. That
-is part of the *probe*, the leader's periodic check of its repository (node/protection/probe.py).
+is part of the leader's periodic *repository probe* (node/protection/repository_probe.py).
 
 A leader records the ends of its timeline's segments in a `ProbeCache`. But a copy of the repository lacks
 that record, and the probe gives up if it would have to read too many segments.

@@ -1,6 +1,7 @@
 """Decides which cluster and timeline a node belongs to, from its disk and the reports of its peers.
 
-A *probe* is a call of the RPC `who`, and a *report* is the peer's response. A *silent* peer sent none.
+A *peer probe* is a call of the RPC `who`, and a *report* is the peer's response. A *silent* peer sent none.
+In this package, "probe" always means a peer probe.
 
 states.py          what a node knows about its own disk and about each peer
 local_disk.py      reads the state of the data directory

@@ -23,7 +23,7 @@ from neumann.backup.files.probe_cache import ProbeCache
 from neumann.backup.restore.automatic_restore import restore_latest
 from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.env.disk import RealDisk
-from neumann.node.protection import probe
+from neumann.node.protection import repository_probe
 from neumann.storage.store.manifests import load_newest
 from tests.support.aged_repository import add_part, write_aged
 from tests.support.bucket import LOCATION, serving
@@ -64,15 +64,24 @@ def test_the_node_confirms_the_log_of_a_copy(source, location, tmp_path, monkeyp
 
         # The restore has recorded what a probe without a cache finds.
         recorded = ProbeCache.read(repository, parent.timeline).ends
-        assert recorded == probe.probe(repository, parent, NO_END, probe.Findings(), {}).cache.ends
+        assert (
+            recorded
+            == repository_probe.probe_repository(
+                repository, parent, NO_END, repository_probe.Findings(), {}
+            ).cache.ends
+        )
 
         # So a probe that may not read all segments still confirms the parent's log.
-        monkeypatch.setattr(probe, "_NEW_SEGMENTS_MAX", SEGMENTS - 1)
-        assert probe.probe(repository, history, history.base.index, None, {}).uses_parent
+        monkeypatch.setattr(repository_probe, "_NEW_SEGMENTS_MAX", SEGMENTS - 1)
+        assert repository_probe.probe_repository(
+            repository, history, history.base.index, None, {}
+        ).uses_parent
 
         # It notices if a segment disappears.
         repository.remove(f"wal/{min(recorded)}")
-        assert not probe.probe(repository, history, history.base.index, None, {}).uses_parent
+        assert not repository_probe.probe_repository(
+            repository, history, history.base.index, None, {}
+        ).uses_parent
 
 
 def test_an_ordinary_start_reads_the_record_once_and_does_not_write_it(source, tmp_path, monkeypatch):

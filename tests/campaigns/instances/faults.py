@@ -59,7 +59,7 @@ FAULTS = {
         rules=("lost",),
         patches=[
             _patch(
-                "node.protection.probe:_ancestors_reach",
+                "node.protection.repository_probe:_ancestors_reach",
                 "    while len(",
                 "    return len(history.records) > 1\n    while len(",
             )

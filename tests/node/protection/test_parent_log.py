@@ -1,8 +1,9 @@
 """The first probe after a restore has to know the ends of the parent timeline's segments.
 
-A *probe* is the leader's inspection of its repository. Until the new timeline has a backup, it checks that
-the parent's backup and log lead to the fork, and then reports `uses_parent`. A cache in the repository has
-the ends of the segments, but a copy of the repository may lack it. The probe then reads them, up to a limit.
+A *repository probe* is the leader's inspection of its repository. Until the new timeline has a backup, it
+checks that the parent's backup and log lead to the fork, and then reports `uses_parent`. A cache in the
+repository has the ends of the segments, but a copy of the repository may lack it. The probe then reads them,
+up to a limit.
 """
 
 import pytest
@@ -13,7 +14,7 @@ from neumann.backup.files.access import opened
 from neumann.format import history as history_format
 from neumann.format.history import LATEST_IF_MISSING, History, HistoryRecord
 from neumann.format.ids import Timeline
-from neumann.node.protection import log_files, probe
+from neumann.node.protection import log_files, repository_probe
 from tests.support.aged_repository import time_of, write_aged
 
 SEGMENTS = 6
@@ -50,10 +51,10 @@ def test_it_reads_all_unknown_segments_or_none(tmp_path, monkeypatch, has_cache,
     with opened(str(tmp_path)) as (_, repository):
         ensure_history(repository.backend, restored, is_new=True)
         if has_cache:
-            probe.probe(repository, parent, NO_END, None, {})  # This writes the cache.
-        monkeypatch.setattr(probe, "_NEW_SEGMENTS_MAX", limit)
+            repository_probe.probe_repository(repository, parent, NO_END, None, {})  # This writes the cache.
+        monkeypatch.setattr(repository_probe, "_NEW_SEGMENTS_MAX", limit)
         monkeypatch.setattr(log_files, "read_seal", note_read)
-        findings = probe.probe(repository, restored, BASE_INDEX, None, {})
+        findings = repository_probe.probe_repository(repository, restored, BASE_INDEX, None, {})
 
     assert findings.uses_parent == uses_parent
     assert len(segments_read) == reads
