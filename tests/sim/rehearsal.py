@@ -100,6 +100,7 @@ def _new_copy(world: World, original: Machine) -> Machine:
     copy.name = _HOST
     copy.address = COPY_ADDRESS
     copy.clock = original.clock
+    copy.set_peers(world.machines)  # The original's `peers` may name only machines that were replaced.
     return copy
 
 
