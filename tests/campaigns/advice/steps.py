@@ -17,6 +17,7 @@ INTENTIONS = ("to accept it", "to replace the older timeline")
 """The conditions that hold for the campaign's operator, who accepts any loss, and never restores a copy."""
 
 _CONDITION = re.compile(r"((?:if|to|while) [^:;]*): ")
+_RELAYED = re.compile(r"(n[0-9]) advises \(run the commands on its machine\): ")
 _ON_NODES = re.compile(r"(.*) on (n[0-9](?:, n[0-9])*)")
 _NAMES = re.compile(r"n[0-9](, n[0-9])*")
 _ADDRESSES = re.compile(r"(n[0-9]) at ([^ ,]+)")
@@ -48,6 +49,10 @@ def parse_remedy(line: str, here: str, holds: Callable[[str], bool]) -> Iterator
     is_wanted = True
     for piece in filter(None, line.split("; ")):
         part = piece
+        if relayed := _RELAYED.match(part):  # The rest of the line comes from that node.
+            here = relayed[1]
+            part = part[relayed.end() :]
+
         while (condition := _CONDITION.match(part)) is not None:
             is_wanted = holds(condition[1])
             part = part[condition.end() :]
