@@ -109,3 +109,34 @@ with neumann.sync.open("data") as db:
     print(db.get("t", "items").value, db.get("t", "beats").value == len(signals))
 """
     assert run_program(code, cwd=tmp_path).stdout.split() == ["1", "True"]
+
+
+def test_a_call_opens_the_store_after_an_interrupted_opening_was_abandoned(tmp_path):
+    """Bug: it waited forever for that opening, whose cleanup had outlasted its thread, as on a slow disk."""
+    code = """
+import asyncio, contextlib, signal, threading
+import neumann.sync
+
+async def open_without_end():
+    abandoned.append(asyncio.current_task())  # Its collection would end it.
+    while True:
+        with contextlib.suppress(asyncio.CancelledError):
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+            await asyncio.sleep(0.1)
+
+def interrupt_once(*_):
+    signal.signal(signal.SIGINT, lambda *_: None)
+    raise KeyboardInterrupt
+
+abandoned = []
+signal.signal(signal.SIGINT, interrupt_once)
+signal.alarm(40)  # This ends a program that hangs.
+db = neumann.sync.open("data")
+db.transport.inner.open = open_without_end
+with contextlib.suppress(KeyboardInterrupt):
+    db.get("t", "k")
+
+del db.transport.inner.open
+print(db.update("t", "k", lambda _: "opened"))
+"""
+    assert run_program(code, cwd=tmp_path).stdout == "opened\n"
