@@ -3,6 +3,7 @@
 A warning about a model is logged once in a process, so each test defines its own classes.
 """
 
+from dataclasses import dataclass
 from datetime import date
 
 import pydantic
@@ -137,6 +138,16 @@ def test_model_validate_gets_only_the_arguments_that_it_accepts():
 
     for model in (Narrow, Forwarding):
         assert round_trip(model(since=date(2024, 1, 15))) == model(since=date(2024, 1, 15))
+
+
+def test_a_dataclass_may_have_a_field_named_model_validate():
+    """Bug: its default was taken for pydantic's method, so every put and get was refused."""
+
+    @dataclass
+    class Training:
+        model_validate: bool = True
+
+    assert round_trip(Training(model_validate=False)) == Training(model_validate=False)
 
 
 @pytest.mark.integration
