@@ -17,7 +17,7 @@ INTENTIONS = ("to accept it", "to replace the older timeline")
 """The conditions that hold for the campaign's operator, who accepts any loss, and never restores a copy."""
 
 _CONDITION = re.compile(r"((?:if|to|while) [^:;]*): ")
-_RELAYED = re.compile(r"(n[0-9]) advises \(run the commands on its machine\): ")
+_RELAYED = re.compile(r"(n[0-9]) advises \([^()]*\): ")
 _ON_NODES = re.compile(r"(.*) on (n[0-9](?:, n[0-9])*)")
 _NAMES = re.compile(r"n[0-9](, n[0-9])*")
 _ADDRESSES = re.compile(r"(n[0-9]) at ([^ ,]+)")
