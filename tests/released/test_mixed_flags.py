@@ -57,7 +57,7 @@ def test_a_helper_of_the_other_release_does_its_job(tmp_path, is_parent_old, com
     script = f"""
 import asyncio, shutil
 import neumann.sync
-from neumann.backup.restore.init_cluster import CHECK
+from neumann.node.lifecycle.state_check import CHECK
 from neumann.env.helper_jobs import RealJobs
 from neumann.errors import Corrupt
 neumann.sync.open({str(tmp_path / "data")!r}).close()

@@ -7,15 +7,17 @@ reads only what it needs, and a cluster with a leader repairs the file.
 
 from __future__ import annotations
 
-from neumann.backup.restore.init_cluster import CHECK
 from neumann.env.loggers import get_logger
 from neumann.error_flags import TRANSIENT
 from neumann.errors import InternalError, NeumannError
-from neumann.format.helper_messages import CheckStateRequest
+from neumann.format.helper_messages import CheckStateRequest, EmptyResult, HelperJob
 from neumann.format.history import History
 from neumann.node.lifecycle.host import Host
 
 log = get_logger(__name__)
+
+CHECK = HelperJob[CheckStateRequest, EmptyResult]("check_state")
+"""Only the helper loads its code, which is in backup/restore/init_cluster.py."""
 
 _FIRST_CHECK_S = 2.0  # most elections are over by then
 _CHECK_AGAIN_S = 60.0
