@@ -118,6 +118,21 @@ def test_a_backup_elsewhere_reports_its_success_and_the_lost_repository(repo):
     assert f"backup({repo!r}, init=True)" in failed.value.remedy
 
 
+@pytest.mark.usefixtures("stopped")
+def test_a_backup_of_a_store_that_is_open_without_protect_names_that_setting():
+    """Bug: the error advised setting archive_command in a configuration file."""
+    Path("usb").mkdir()
+    with neumann.sync.open("data") as db:
+        with pytest.raises(RefusedByState) as refused:
+            db.backup("usb")
+        assert "protect" in refused.value.remedy
+        assert "archive_command" not in str(refused.value)
+
+        assert "archive_stop" in refused.value.remedy
+        db.archive_stop("unprotected")
+        assert not db.backup("usb").archived
+
+
 # --- a lost repository -----------------------------------------------------------------------------
 
 
