@@ -4,6 +4,7 @@ Bug: such a store set its log aside, and served its last snapshot.
 """
 
 import json
+import re
 import shlex
 import shutil
 import subprocess
@@ -75,6 +76,22 @@ def test_the_command_is_printed_if_the_identity_and_the_store_are_lost_too(tmp_p
 
     assert admin(*command_in(refusal.value.remedy)).returncode == 0
     assert count_rows(data) == ROWS
+
+
+def test_a_store_with_a_repository_is_also_given_a_python_call(tmp_path):
+    """Bug: the refusal named only a command, which the base installation cannot run."""
+    data, key = tmp_path / "my data", tmp_path / "key"
+    neumann.Repository.key_create(key)
+    options = {"protect": tmp_path / "repo", "encryption_key_file": key, "node_id": "app"}
+    create_store_without_vote(data, **options)
+    (data / "raft/identity").unlink()
+
+    with pytest.raises(RefusedByState) as refusal:
+        count_rows(data, **options)
+
+    [call] = re.findall(r"neumann\.Repository\(.*?\)\.restore\(.*?\)", refusal.value.remedy)
+    eval(call, {"neumann": neumann})
+    assert count_rows(data, **options) == ROWS
 
 
 def test_init_cluster_drops_the_log_only_for_a_named_snapshot(tmp_path):

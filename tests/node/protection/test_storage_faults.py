@@ -217,6 +217,7 @@ async def test_a_bucket_with_room_for_parts_but_not_for_their_segment_is_reporte
 
     [problem] = (await cluster.request_status()).protection.problems
     assert (problem.step, problem.remedy) == ("archive", free_repository(cluster.world.location, ""))
+    assert "in Python" in problem.remedy
 
     storage.capacity_bytes = None
     await cluster.assert_recovers()
