@@ -54,6 +54,7 @@ nav:
       - internals/tour.md
       - internals/architecture.md
       - internals/raft.md
+      - internals/recovery.md
       - internals/decisions.md
       - internals/merges.md
       - internals/format.md

@@ -1,4 +1,4 @@
-"""The tests and functions that our lists and the Raft page cite exist.
+"""The tests and functions that our lists and the pages on Raft and recovery cite exist.
 
 The lists map bugs of other Raft systems, rules of the Raft paper and lessons about backups to our tests. The
 reading path is docs/internals/raft.md, which links to functions and tests.
@@ -19,6 +19,7 @@ from tests.paper_rules import RULES
 from tests.support.pages import DOCS
 
 READING_PATH = DOCS / "internals/raft.md"
+RECOVERY = DOCS / "internals/recovery.md"
 
 
 @pytest.mark.parametrize("rows", [BUGS.values(), RULES, LESSONS.values()], ids=["bugs", "rules", "lessons"])
@@ -40,13 +41,27 @@ def test_a_planted_bug_is_found_by_the_tests_of_its_row() -> None:
         assert {test.removeprefix("tests/") for test in mutation.tests} <= tests_of_rows
 
 
-def test_the_functions_of_the_reading_path_exist() -> None:
+@pytest.mark.parametrize(
+    ("page", "example"),
+    [(READING_PATH, "neumann.raft.core.Raft.step"), (RECOVERY, "neumann.backup.archive.timelines.meanings")],
+    ids=["raft", "recovery"],
+)
+def test_the_functions_that_a_page_names_exist(page: Path, example: str) -> None:
     # These links look like [`Raft.step`](../../neumann/raft/core.py).
-    links = re.findall(r"\[`([\w.]+)`\]\(\.\./\.\./(neumann/\S+)\.py\)", READING_PATH.read_text())
+    links = re.findall(r"\[`([\w.]+)`\]\(\.\./\.\./(neumann/\S+)\.py\)", page.read_text())
     names = [f"{file.replace('/', '.')}.{name}" for name, file in links]
 
-    assert "neumann.raft.core.Raft.step" in names
+    assert example in names
     assert [name for name in names if pydoc.locate(name) is None] == []
+
+
+def test_each_example_of_recovery_names_existing_tests() -> None:
+    examples = re.findall(r"(?ms)^### Example.*?(?=^##)", RECOVERY.read_text())
+    assert examples
+    assert all("[`test_" in example for example in examples)
+
+    for name, file in re.findall(r"\[`(test_\w+)`\]\((\S+\.py)\)", RECOVERY.read_text()):
+        assert f"def {name}(" in (RECOVERY.parent / file).read_text(), name
 
 
 def test_the_reading_path_names_a_test_for_every_rule_of_figures_2_and_13() -> None:
