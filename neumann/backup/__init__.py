@@ -29,5 +29,6 @@ Terms, in addition to those of docs/concepts.md and of the sub-packages:
 copy      A second repository, the target, that `backup-copy` fills from the source repository.
 problem   An error that a check collects instead of raising. Its blame (findings.py) decides what the check
           may record.
-standing  What a restore of `latest` would do with a given timeline.
+
+docs/internals/recovery.md has the terms and rules of restores, such as *standing*.
 """

@@ -1,6 +1,6 @@
 """Finds out what a repository can restore. Restores, checks, listings, expiry and copies all ask here.
 
-backup/restore/__init__.py defines the terms, such as recovery path, cut and survey.
+docs/internals/recovery.md defines the terms, such as recovery path, cut and survey.
 
 The path to one target:
 

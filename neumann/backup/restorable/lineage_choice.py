@@ -3,8 +3,8 @@
 The rule itself is in archive/timelines.py. This module first checks that the files are of one cluster, and,
 unless the operator has named a timeline, that no history file which the rule needs is missing.
 
-A *lineage* is a timeline with its ancestors. A *stretch* is the range of the log that one of them
-contributes, up to the *fork* at which the next one branches off.
+A *lineage* is a timeline with its ancestors, and a *stretch* is one timeline's part of it. See
+docs/internals/recovery.md.
 """
 
 from __future__ import annotations

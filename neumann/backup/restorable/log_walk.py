@@ -4,9 +4,8 @@
 (`LogPart`). It ends at the requested `Stop`, at a gap or an unusable file, or at the end of the archive. It
 applies no entry. Both restores (find_path.py) and listings (windows.py) rely on it.
 
-A *lineage* is a timeline with its ancestors. A *stretch* is the range of the log that one of them
-contributes, up to the *fork* at which the next one branches off. A *position* is the number of a stretch in
-its lineage, and an index. The *cut* is the last entry that a restore includes.
+A *lineage* is a timeline with its ancestors, and the *cut* is the last entry that is restored.
+docs/internals/recovery.md explains these terms, and *stretch*, *fork* and *position*.
 """
 
 from __future__ import annotations

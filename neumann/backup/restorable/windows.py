@@ -3,8 +3,8 @@
 A window begins at a snapshot, and extends as far as the log leads from there. What is listed must be exactly
 what a restore accepts (rule R14 in docs/internals/architecture.md), so both use `follow_log`.
 
-A *lineage* is a timeline with its ancestors. A *stretch* is the range of the log that one of them
-contributes, up to the *fork* at which the next one branches off.
+A *lineage* is a timeline with its ancestors, and a *stretch* is one timeline's part of it. See
+docs/internals/recovery.md.
 """
 
 from __future__ import annotations

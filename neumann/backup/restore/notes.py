@@ -2,6 +2,8 @@
 
 The notes describe a *recovery path*: a snapshot, and the log from there to the *cut*, the last entry that is
 restored. plan.py collects them, and the commands print them.
+
+docs/internals/recovery.md explains the terms.
 """
 
 from __future__ import annotations
