@@ -3,53 +3,55 @@ site_name: neumann
 site_description: An embedded Raft store for Python, with continuous backup and point-in-time restore
 
 nav:
-  - Introduction: index.md
-  - Tutorial: start.md
-  - Concepts: concepts.md
-  - Python:
-      - First steps: guides/python.md
-      - guides/embedding.md
-      - guides/rows.md
-      - guides/typed-tables.md
-      - guides/transactions.md
-      - guides/queues.md
-      - guides/watches-and-locks.md
-      - guides/sql.md
-  - Applications:
-      - guides/applications.md
-      - guides/without-a-volume.md
-      - guides/frameworks.md
-      - guides/http.md
-  - Backups:
-      - guides/backup-and-restore.md
-      - guides/undo.md
-      - guides/repositories.md
-      - guides/standard-tools.md
-      - guides/import-and-export.md
-  - Operations:
-      - guides/deploy.md
-      - guides/sizing.md
-      - guides/kubernetes.md
-      - guides/security.md
-      - guides/monitoring.md
-      - guides/upgrade.md
-  - Runbook: runbook.md
-  - Reference:
-      - Python API:
-          - Overview: reference/python.md
-          - reference/python/stores.md
-          - reference/python/rows.md
-          - reference/python/transactions.md
-          - reference/python/queues.md
-          - reference/python/without-asyncio.md
-          - reference/python/backups.md
-          - reference/python/status.md
-      - reference/cli.md
-      - reference/config.md
-      - reference/http.md
-      - reference/metrics.md
-      - reference/errors.md
-      - reference/edge-cases.md
+  - Manual:
+      - Introduction: index.md
+      - Tutorial: start.md
+      - Concepts: concepts.md
+      - Python:
+          - First steps: guides/python.md
+          - guides/embedding.md
+          - guides/rows.md
+          - guides/typed-tables.md
+          - guides/transactions.md
+          - guides/queues.md
+          - guides/watches-and-locks.md
+          - guides/sql.md
+      - Applications:
+          - guides/applications.md
+          - guides/without-a-volume.md
+          - guides/frameworks.md
+          - guides/http.md
+      - Backups:
+          - guides/backup-and-restore.md
+          - guides/undo.md
+          - guides/repositories.md
+          - guides/standard-tools.md
+          - guides/import-and-export.md
+      - Operations:
+          - guides/deploy.md
+          - guides/sizing.md
+          - guides/kubernetes.md
+          - guides/security.md
+          - guides/monitoring.md
+          - guides/upgrade.md
+      - Runbook: runbook.md
+      - Reference:
+          - Python API:
+              - Overview: reference/python.md
+              - reference/python/stores.md
+              - reference/python/rows.md
+              - reference/python/transactions.md
+              - reference/python/queues.md
+              - reference/python/without-asyncio.md
+              - reference/python/backups.md
+              - reference/python/status.md
+          - reference/cli.md
+          - reference/config.md
+          - reference/http.md
+          - reference/metrics.md
+          - reference/errors.md
+          - reference/edge-cases.md
+      - Changelog: files/CHANGELOG.md
   - Internals:
       - internals/tour.md
       - internals/architecture.md
@@ -61,13 +63,13 @@ nav:
       - internals/testing.md
       - internals/performance.md
       - files/CONTRIBUTING.md
-  - Changelog: files/CHANGELOG.md
 
 theme:
   font: false # web fonts would need internet access
   features:
     - content.code.copy
     - navigation.footer
+    - navigation.tabs
     - search.highlight
     - toc.follow
   palette:
