@@ -208,14 +208,16 @@ def test_the_default_server_has_short_commands(site, source, steps_of, monkeypat
 
 @pytest.mark.parametrize("environ", [{}, {"NEUMANN_NODE__ID": "n1"}], ids=["flags", "the README's runbook"])
 def test_an_unknown_store_has_a_placeholder(site, source, steps_of, paste, environ):
+    """Bug: a step named `backup --init` without options, which reaches the default server."""
     options = "--data-dir", site.data, "--node-id", "n1", "--start-paused"
 
     *steps, explanation = steps_of("restore", *source, *options, environ=environ).splitlines()
 
     assert "http://127.0.0.1:9090" in explanation
     assert shlex.join(["--data-dir", str(site.data)]) in explanation
+    filled_in = "\n".join(steps).replace("URL", site.admin_url).replace("REPO", shlex.quote(str(site.repo)))
     with site.running(*site.flags, environ={"NEUMANN_WAL__ARCHIVE_COMMAND": site.archive_command}):
-        assert paste("\n".join(steps).replace("URL", site.admin_url)) == ["resume-writes", "status"]
+        assert paste(filled_in) == ["resume-writes", "backup", "status", "drill"]
 
 
 def test_an_embedded_store_with_its_own_id(source, steps_of, paste, tmp_path):
@@ -256,6 +258,18 @@ def test_a_clone_in_its_configured_directory(site, source, steps_of, paste, tmp_
     site.configure("backup", "protect", site.repo)
     with site.running("--config", site.config):
         assert paste(steps, **original) == ["resume-writes", "archive-check"]
+
+
+def test_the_base_backup_of_a_clone_reaches_the_clone(site, source, steps_of, paste):
+    """Bug: the step named `backup --init` without options, which reaches the default server."""
+    site.configure("wal", "archive_command", site.archive_command)
+
+    steps = steps_of("restore", *source, "--config", site.config, "--as-new-cluster")
+
+    assert "REPO" not in steps
+    with_repository = steps.replace("--init", shlex.join(["--init", "--repo", str(site.repo)]))
+    with site.running("--config", site.config):
+        assert paste(with_repository) == ["backup", "archive-check"]
 
 
 def test_a_clone_in_another_directory_uses_nothing_of_the_original(site, source, steps_of, paste, tmp_path):
