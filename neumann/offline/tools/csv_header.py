@@ -134,4 +134,6 @@ def _no_key_column_error(key: str, trials: list[_Trial]) -> BadInput:
     remedy = "--key names the column of the keys"
     if names[:1] == [""]:
         remedy += f"; the first column has no name: --key {UNNAMED} uses it"
+    if any(len(trial.widths) == _TITLE_ROWS_MAX for trial in trials):
+        remedy += f"; if the header is not among the first {_TITLE_ROWS_MAX} rows, delete the lines above it"
     return BadInput(f"there is no column {key}: {', '.join(names) or error:.80}", remedy=remedy)
