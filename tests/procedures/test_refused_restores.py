@@ -1,13 +1,13 @@
-"""An operator whose restore is refused finds its message and exit code in the runbook's table.
+"""A refused restore has the exit code that `restore --help` gives, and a remedy.
 
-Each test provokes refusals, and looks them up under "Refused restores" in docs/runbook.md. Most need no
+The runbook lists no refusals, so each message must say what to do. Most tests need no
 server: `Cluster` and `Months` only write the files that a cluster would have archived.
 """
 
 from __future__ import annotations
 
 import gzip
-import re
+import json
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -22,13 +22,13 @@ from tests.support.cli import run_admin
 from tests.support.cluster import CommandResult
 from tests.support.histories import Cluster
 from tests.support.months import Months
-from tests.support.pages import DOCS
 
 pytestmark = pytest.mark.integration
 
 LATEST = ("--until", "latest")
 Restore = Callable[..., CommandResult]
 
+EXIT_BAD_INPUT = 2
 EXIT_BEYOND_ARCHIVE = 3
 EXIT_GAP = 4
 EXIT_CORRUPT = 5
@@ -38,18 +38,11 @@ EXIT_REFUSED = 9
 EXIT_NOT_FOUND = 10
 
 
-def exit_codes() -> dict[str, int]:
-    """Return each phrase that the table quotes, with the exit code of its row."""
-    section = (DOCS / "runbook.md").read_text().split("\n## Refused restores\n")[1].split("\n## ")[0]
-    rows = re.findall(r"^\| (.+) \| (\d+) \| .+ \|$", section, re.MULTILINE)
-    return {phrase: int(code) for phrases, code in rows for phrase in re.findall(r"`(.+?)`", phrases)}
-
-
-def assert_listed(ended: CommandResult | processes.CommandResult, code: int) -> None:
-    """Assert the exit code, and that the table lists the command's message under only that code."""
-    message = ended.err.rpartition("neumann-admin: ")[2]
-    listed_codes = {listed for phrase, listed in exit_codes().items() if phrase in message}
-    assert (ended.code, listed_codes) == (code, {code}), ended.err
+def assert_refused(ended: CommandResult, code: int) -> None:
+    """Assert that the command has this exit code, and that its error has a remedy."""
+    assert ended.code == code, ended.err
+    error = json.loads(ended.err.splitlines()[-1])  # The plan may precede it.
+    assert error["remedy"], error
 
 
 @pytest.fixture
@@ -66,21 +59,14 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
 @pytest.fixture
 def restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Restore:
     """A function that runs `neumann-admin restore` into tmp_path/data, with further options."""
-    command = ("restore", "--yes", "--node-id", "n1", "--data-dir", tmp_path / "data")
+    command = ("restore", "--yes", "--format", "json", "--node-id", "n1", "--data-dir", tmp_path / "data")
     return lambda *words: run_admin((*command, *words), {}, monkeypatch)
 
 
-def test_every_phrase_is_in_the_source() -> None:
-    """This also covers the refusals that no test below provokes."""
-    source = "".join(path.read_text() for path in (DOCS.parent / "neumann").rglob("*.py"))
-    assert exit_codes()
-    assert [phrase for phrase in exit_codes() if phrase not in source] == []
-
-
 def test_a_target_outside_the_archive(cluster: Cluster, restore: Restore) -> None:
-    assert_listed(restore("--wal-dir", cluster.archive, "--until-index", 1000), EXIT_BEYOND_ARCHIVE)
-    assert_listed(restore("--wal-dir", cluster.archive, "--until-name", "unknown"), EXIT_BEYOND_ARCHIVE)
-    assert_listed(restore("--wal-dir", cluster.archive, "--timeline", 7, *LATEST), EXIT_WRONG_HISTORY)
+    assert_refused(restore("--wal-dir", cluster.archive, "--until-index", 1000), EXIT_BEYOND_ARCHIVE)
+    assert_refused(restore("--wal-dir", cluster.archive, "--until-name", "unknown"), EXIT_BEYOND_ARCHIVE)
+    assert_refused(restore("--wal-dir", cluster.archive, "--timeline", 7, *LATEST), EXIT_WRONG_HISTORY)
 
 
 def create_nightly_backup(tmp_path: Path) -> Path:
@@ -98,7 +84,7 @@ def test_a_named_backup_that_lacks_a_file(restore: Restore, tmp_path: Path) -> N
     repository = create_nightly_backup(tmp_path)
     min(repository.glob("snapshots/*/*.table")).unlink()
 
-    assert_listed(restore("--repo", repository, "--until-name", "nightly"), EXIT_CORRUPT)
+    assert_refused(restore("--repo", repository, "--until-name", "nightly"), EXIT_CORRUPT)
 
 
 def test_a_named_backup_that_is_corrupt(restore: Restore, tmp_path: Path) -> None:
@@ -111,20 +97,33 @@ def test_a_named_backup_that_is_corrupt(restore: Restore, tmp_path: Path) -> Non
     assert "1970-01-01" not in ended.err
 
 
+def test_a_missing_or_wrong_key(restore: Restore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    repository, key, other_key = (tmp_path / name for name in ("encrypted", "key", "other key"))
+    for path in (key, other_key):
+        assert run_admin(("key-create", path), {}, monkeypatch).code == 0
+    plain = create_nightly_backup(tmp_path)
+    repository.mkdir()
+    assert neumann.Repository(plain).copy_to(neumann.Repository(repository, encryption_key_file=key)).ok
+
+    assert_refused(restore("--repo", repository, *LATEST), EXIT_BAD_INPUT)
+    assert_refused(restore("--repo", repository, "--encryption-key-file", other_key, *LATEST), EXIT_BAD_INPUT)
+    assert_refused(restore("--repo", plain, "--encryption-key-file", key, *LATEST), EXIT_BAD_INPUT)
+
+
 def test_a_damaged_log(cluster: Cluster, restore: Restore) -> None:
     middle = sorted(Path(cluster.archive).glob("*.wal"))[1]
     intact = middle.read_bytes()
 
     for offset in (len(intact) - 1, 70, 20):  # a frame's body, a frame's header, the segment's header
         flip(middle, offset)
-        assert_listed(restore("--wal-dir", cluster.archive, *LATEST), EXIT_CORRUPT)
+        assert_refused(restore("--wal-dir", cluster.archive, *LATEST), EXIT_CORRUPT)
 
     middle.unlink()
-    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), EXIT_GAP)
+    assert_refused(restore("--wal-dir", cluster.archive, *LATEST), EXIT_GAP)
 
     # A compressed copy does not replace the segment.
     Path(f"{middle}.gz").write_bytes(gzip.compress(intact))
-    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), EXIT_NOT_FOUND)
+    assert_refused(restore("--wal-dir", cluster.archive, *LATEST), EXIT_NOT_FOUND)
 
 
 def test_an_interrupted_copy(restore: Restore, tmp_path: Path) -> None:
@@ -138,19 +137,20 @@ def test_an_interrupted_copy(restore: Restore, tmp_path: Path) -> None:
     (copy / backup).mkdir()
     shutil.copy(months.path / backup / "manifest", copy / backup)
 
-    assert_listed(restore("--repo", copy, *LATEST), EXIT_GAP)
+    assert_refused(restore("--repo", copy, *LATEST), EXIT_GAP)
 
 
 def test_a_repository_that_is_not_mounted(restore: Restore, tmp_path: Path) -> None:
-    assert_listed(restore("--repo", tmp_path / "mount", *LATEST), EXIT_NOT_FOUND)
+    """Bug: the refusal of an empty mount point had no remedy."""
+    assert_refused(restore("--repo", tmp_path / "mount", *LATEST), EXIT_NOT_FOUND)
     (tmp_path / "mount").mkdir()
-    assert_listed(restore("--repo", tmp_path / "mount", *LATEST), EXIT_NOT_FOUND)
+    assert_refused(restore("--repo", tmp_path / "mount", *LATEST), EXIT_NOT_FOUND)
 
 
 def test_a_directory_with_other_files(cluster: Cluster, restore: Restore, tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     (tmp_path / "data/notes.txt").touch()
-    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), EXIT_REFUSED)
+    assert_refused(restore("--wal-dir", cluster.archive, *LATEST), EXIT_REFUSED)
 
 
 def test_another_cluster(cluster: Cluster, restore: Restore, tmp_path: Path) -> None:
@@ -160,23 +160,23 @@ def test_another_cluster(cluster: Cluster, restore: Restore, tmp_path: Path) -> 
     other.log.close()
     assert restore("--wal-dir", other.archive, *LATEST).code == 0
 
-    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), EXIT_WRONG_HISTORY)
+    assert_refused(restore("--wal-dir", cluster.archive, *LATEST), EXIT_WRONG_HISTORY)
 
     # An archive with the files of two clusters is refused too.
     shutil.copytree(other.archive, cluster.archive, dirs_exist_ok=True)
-    assert_listed(restore("--wal-dir", cluster.archive, *LATEST), EXIT_WRONG_HISTORY)
+    assert_refused(restore("--wal-dir", cluster.archive, *LATEST), EXIT_WRONG_HISTORY)
 
 
 def test_nodes_that_still_run(tmp_path: Path) -> None:
     archive = tmp_path / "wal"
     archive.mkdir()
-    command = ("restore", "--yes", "--wal-dir", archive, *LATEST)
+    command = ("restore", "--yes", "--format", "json", "--wal-dir", archive, *LATEST)
     sections = {**processes.ONE_LEADER, "wal": {"archive_command": f"cp %p {archive}/%f"}}
     with processes.Cluster(tmp_path, ("n1", "n2", "n3"), sections) as nodes:
         nodes.start("--bootstrap")
         nodes.wait_voters(3)
         nodes["n1"].must_admin("archive-flush")
 
-        assert_listed(nodes["n3"].admin(*command), EXIT_IN_USE)  # The node itself runs.
+        assert_refused(nodes["n3"].admin(*command), EXIT_IN_USE)  # The node itself runs.
         nodes["n3"].stop()
-        assert_listed(nodes["n3"].admin(*command), EXIT_IN_USE)  # Its peers run.
+        assert_refused(nodes["n3"].admin(*command), EXIT_IN_USE)  # Its peers run.
