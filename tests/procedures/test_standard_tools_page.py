@@ -8,6 +8,7 @@ loopback.
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import time
@@ -19,9 +20,8 @@ from pathlib import Path
 import pytest
 
 from tests.support import programs, remotes
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, must
 from tests.support.pages import blocks
-from tests.support.site import Site
 from tests.support.standard_tools import PAGE, StandardToolsSite
 
 pytestmark = pytest.mark.integration
@@ -103,23 +103,23 @@ def site(tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_a_compressed_archive(tmp_path: Path) -> None:
-    programs.require("rsync")
-    repository = tmp_path / "backup/backups/neumann"
+    """A restore from the page's compressed archive prints a command, after which the restore works."""
+    archive = tmp_path / "backup/wal"
+    archive.mkdir(parents=True)
     [setting] = re.findall(r"`(archive_command = .gzip.*?)`", PAGE.read_text())
-    sections = {"wal": tomllib.loads(setting.replace("/mnt/backup", str(repository)))}
-    site = Site(tmp_path, PAGE, sections)
-    site.cluster = Cluster(tmp_path, ["n1"], sections)
-    for name in ("wal", "snapshots"):
-        (repository / name).mkdir(parents=True)
+    sections = {"wal": tomllib.loads(setting.replace("/mnt/backup/wal", str(archive)))}
+    restore = ("restore", "--wal-dir", archive, "--until", "latest", "--dry-run", "--format", "json")
 
-    try:
-        site.cluster.start("--bootstrap")
-        site.put("k", 1)
-        site.cluster["n1"].must_admin("archive-flush")
-        site.section("Unpack a compressed archive")
-        assert not site.problems, "\n\n".join(site.problems)
-    finally:
-        site.close()
+    with Cluster(tmp_path, ["n1"], sections) as cluster:
+        cluster.start("--bootstrap")
+        node = cluster["n1"]
+        node.must_request("PUT", "/kv/t/k", 1)
+        node.must_admin("archive-flush")
+        node.stop()
+
+        remedy = json.loads(node.admin(*restore).err)["remedy"]
+        must(["bash", "-c", remedy.partition(": ")[2]])
+        assert json.loads(node.admin(*restore).out)["refusal"] is None
 
 
 @pytest.mark.timeout(300)
