@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from neumann.backup.restore.init_cluster import CHECK
 from neumann.env.helper_jobs import RealJobs
+from neumann.node.lifecycle.state_check import CHECK
 from neumann.runtime import real_env
 from tests.support.nodes import cluster, leads, start, write_rows
 from tests.support.polling import until
