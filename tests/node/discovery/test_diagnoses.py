@@ -21,6 +21,7 @@ from neumann.node.discovery import diagnosis
 from neumann.node.discovery.quorum_loss import Advice, NodeState, recovery_steps
 from neumann.node.discovery.states import PeerReport
 from neumann.node.status import verdict as status_verdict
+from neumann.remedy import attributed
 from neumann.server.running import running
 from tests.server.authority import Authority
 from tests.support.nodes import cluster, config_of, configs_of, leads, start
@@ -224,8 +225,10 @@ async def test_every_empty_node_names_the_restore(tmp_path, caplog):
         await until(lambda: nodes[0].host.decision.has_backups, "n1 finds the backups")
 
         remedy = nodes[0].serving()[2]
-        await until(lambda: all(node.serving()[2] == remedy for node in nodes), "all have its remedy")
-        await until(lambda: len(logged(caplog, f"remedy: {remedy}")) == 3, "all have logged it")
+        relayed = attributed(remedy, "n1")
+        await until(lambda: all(node.serving()[2] == relayed for node in nodes[1:]), "the others relay it")
+        await until(lambda: len(logged(caplog, f"remedy: {remedy}")) == 1, "n1 has logged it")
+        await until(lambda: len(logged(caplog, f"remedy: {relayed}")) == 2, "the others have logged it")
 
 
 @pytest.mark.integration
