@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+import neumann.sync
 from tests.campaigns.advice.steps import parse_remedy
 from tests.support.bits import flip
 from tests.support.cluster import BIN, Cluster, Member, must, run
@@ -123,6 +124,20 @@ def test_verify_checksums_advises_the_repair_of_a_table_file_and_a_sealed_segmen
 
         must(verify)
         assert not list(member.data.glob("aside/*/store"))
+
+
+def test_verify_checksums_advises_no_admin_port_for_an_embedded_store(tmp_path: Path) -> None:
+    """Bug: its first command needed a URL, which such a store does not have."""
+    with neumann.sync.open(tmp_path, shared=True) as db:
+        db.put("t", "k", 1)
+        db.snapshot()
+    flip(min(tmp_path.glob("store/*.table")), 40)
+
+    verified = run([BIN / "neumann-admin", "verify-checksums", "--data-dir", tmp_path, "--format", "json"])
+
+    remedy = json.loads(verified.out)["damage"][0]["remedy"]
+    assert "--admin" not in remedy
+    assert f"--data-dir {tmp_path}" in remedy
 
 
 def test_a_sole_voter_with_a_corrupt_vote_prints_a_working_remedy(sole_voter: Member) -> None:
