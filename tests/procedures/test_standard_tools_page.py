@@ -22,6 +22,7 @@ import pytest
 from tests.support import programs, remotes
 from tests.support.cluster import Cluster, must
 from tests.support.pages import blocks
+from tests.support.site import Site
 from tests.support.standard_tools import PAGE, StandardToolsSite
 
 pytestmark = pytest.mark.integration
@@ -100,6 +101,26 @@ def site(tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch) -> 
             yield site
         finally:
             site.close()
+
+
+def test_unpacking_a_copy_of_a_compressed_archive(tmp_path: Path) -> None:
+    programs.require("rsync")
+    repository = tmp_path / "backup/backups/neumann"
+    [setting] = re.findall(r"`(archive_command = .gzip.*?)`", PAGE.read_text())
+    sections = {"wal": tomllib.loads(setting.replace("/mnt/backup", str(repository)))}
+    site = Site(tmp_path, PAGE, sections)
+    site.cluster = Cluster(tmp_path, ["n1"], sections)
+    for name in ("wal", "snapshots"):
+        (repository / name).mkdir(parents=True)
+
+    try:
+        site.cluster.start("--bootstrap")
+        site.put("k", 1)
+        site.cluster["n1"].must_admin("archive-flush")
+        site.section("Unpack a compressed archive")
+        assert not site.problems, "\n\n".join(site.problems)
+    finally:
+        site.close()
 
 
 def test_a_compressed_archive(tmp_path: Path) -> None:
