@@ -16,11 +16,12 @@ from typing import Any, NamedTuple
 import aiohttp
 import pytest
 
+import neumann
 from neumann.config import Config, LimitsConfig, NodeConfig, RaftConfig, SecurityConfig
 from neumann.node.admin.inputs import Inputs
 from neumann.node.node import Node
 from neumann.runtime import real_env
-from neumann.server import admin
+from neumann.server import admin, rpc
 from neumann.server.http import Response, json_response
 from neumann.server.request import Request
 from neumann.server.routes import route
@@ -49,6 +50,15 @@ class Web:
         self.url = url
         self.node = node
         self.server = server
+
+    async def back_up_by_rpc(self, repository: Path) -> neumann.BackupResult:
+        """Take a backup with a Python client. The node serves RPC only meanwhile."""
+        address = self.node.config.node.listen
+        async with AsyncExitStack() as stack:
+            server = await rpc.serve(self.node, address)
+            stack.push_async_callback(server.close)
+            db = await stack.enter_async_context(neumann.connect(address))
+            return await db.backup(repository)
 
     async def request(self, method: str, path: str, body: Any = None, **options: Any) -> Reply:
         """Send one request. `body` is sent as JSON; bytes and files as they are."""

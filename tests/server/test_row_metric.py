@@ -6,7 +6,6 @@ count. `web.node` is a real node in this process (see conftest.py).
 
 import pytest
 
-from neumann.client.backup import back_up
 from tests.support.cluster import ONE_LEADER, Cluster
 
 pytestmark = pytest.mark.integration
@@ -35,7 +34,7 @@ async def test_the_count_of_the_newest_state_is_exported(web, tmp_path):
     # A backup also counts.
     for key in "ab":
         await web.request("DELETE", f"/kv/t/{key}")
-    await back_up(lambda name, inputs: node.admin.call(f"op.{name}", inputs), repository, "", "", None)
+    await web.back_up_by_rpc(repository)
     backed_up = node.gauges()
     assert backed_up[ROWS] == 0
     assert repeated[TIME] < backed_up[TIME]
