@@ -1,7 +1,7 @@
 """Checks whether a restore of `latest` resolves to the leader's timeline.
 
-It may not if the repository was also restored elsewhere. A timeline that conflicts with the leader's is a
-*rival*, and one check for rivals is a *look*. A look has two stages:
+It may not if the repository was also restored elsewhere. A timeline that keeps `latest` from meaning the
+leader's is a *rival*, and one check for rivals is a *look*. A look has two stages:
     1. List wal/, but skip the *old log*: the bulk of each timeline's log, before its known end.
     2. Resolve `latest` with the code that restores use. The result, a `Standing`, is kept while the files of
         the other timelines stay the same.
