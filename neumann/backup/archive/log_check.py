@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog, gap
 from neumann.backup.archive.log_keys import NO_END
+from neumann.backup.archive.missing_history import push_from_node
 from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.archive.repairable import mark_repairable
 from neumann.errors import (
@@ -154,7 +155,7 @@ def _ownership_problems(catalog: Catalog) -> list[NeumannError]:
     for timeline in sorted(with_log - catalog.histories.keys() - corrupt):
         missing = ArchiveGap(
             f"timeline {timeline}: its history file is missing from the archive",
-            remedy=f"copy raft/{names.history_name(timeline)} there, from the leader's data directory",
+            remedy=push_from_node(catalog.directory, timeline),
         )
         problems.append(mark_repairable(missing, "history"))
     return problems
