@@ -357,7 +357,7 @@ async def test_segments_that_no_voter_has_become_a_break_and_a_snapshot(tmp_path
         )
         status = await node.status()
         assert (status["verdict"], status["archive"]["state"]) == ("DEGRADED", "trouble")
-        assert status["remedy"]
+        assert "backup --repo REPO" in status["remedy"]  # Bug: it lacked --repo, which no key replaces here.
         assert node.gauges()["archive_broken"] == 1
         assert not status["notes"]
 
