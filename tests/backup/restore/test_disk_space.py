@@ -5,6 +5,8 @@ Table files that the data directory already has can be hard-linked instead.
 
 from __future__ import annotations
 
+import re
+import shlex
 import shutil
 from pathlib import Path
 
@@ -15,6 +17,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import DiskFull
 from neumann.format import names
 from tests.backup.restore.restoring import restore_options
+from tests.support.cluster import BIN, must
 from tests.support.histories import SEGMENT_BYTES, Cluster, make_env, rows_in
 from tests.support.restores import RestoreOptions, plan_restore, restore
 
@@ -61,9 +64,8 @@ def bytes_needed_for_tables(cluster: Cluster, options: RestoreOptions) -> int:
     needed = plan.needed_bytes
 
     assert plan_restore(make_env(DiskWithFreeSpace(needed)), options).needed_bytes == needed
-    with pytest.raises(DiskFull, match=f"{needed - 1} bytes free and {needed} are needed") as refused:
+    with pytest.raises(DiskFull, match=f"{needed - 1} bytes free and {needed} are needed"):
         plan_restore(make_env(DiskWithFreeSpace(needed - 1)), options)
-    assert "aside-delete" in refused.value.remedy
 
     return needed - SEGMENT_BYTES - plan.path.log_bytes
 
@@ -99,3 +101,22 @@ def test_copied_tables_need_their_disk_space(cluster: Cluster, tmp_path: Path) -
     (table,) = Path(cluster.paths.store).glob("*.table")
     table.write_bytes(table.read_bytes()[:-1] + b"x")
     assert bytes_needed_for_tables(cluster, delta) == size, "a corrupt one is copied"
+
+
+@pytest.mark.integration
+async def test_the_remedy_frees_the_space_of_an_earlier_restore(cluster: Cluster) -> None:
+    """Bug: its commands named no directory, so they failed, or worked on that of the default server."""
+    options = restore_options(LATEST, cluster)
+    env = make_env(DISK)
+    await restore(env, plan_restore(env, options))
+    (aside,) = Path(cluster.paths.aside).iterdir()
+
+    with pytest.raises(DiskFull) as refused:
+        plan_restore(make_env(DiskWithFreeSpace(0)), options)
+    listing, deletion = (
+        shlex.split(part) for part in re.findall("neumann-admin ([^;]+)", refused.value.remedy)
+    )
+
+    assert aside.name in must([BIN / "neumann-admin", *listing])
+    must([BIN / "neumann-admin", *(aside.name if word == "ID" else word for word in deletion), "--yes"])
+    assert not aside.exists()
