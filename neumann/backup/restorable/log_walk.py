@@ -260,7 +260,9 @@ def _discontinuity(segment: SegmentFile, cursor: LogPoint) -> WrongHistory:
     return WrongHistory(
         f"{segment.path} does not continue the log that ends at index {cursor.index}, term {cursor.term}: "
         "they are of different histories",
-        remedy="move the files of other clusters and timelines out of the source, and keep them",
+        remedy="two copies of a node may have archived there, as after a rollback to a disk image: move the "
+        "files of one out of the source, and keep them; what is before this file can be reached: "
+        f"--until-index {cursor.index}",
         detail={"reason": "discontinuity"},
     )
 

@@ -205,7 +205,12 @@ def test_a_segment_of_a_sibling_under_the_right_name(cluster: Cluster, tmp_path:
         twin.seal()
     shutil.copy(segment_files(twin.archive)[1], cluster.archive)
 
-    refusal_text(cluster, WrongHistory, reason="discontinuity")
+    text = refusal_text(cluster, WrongHistory, reason="discontinuity")
+
+    # Bug: the remedy only said to move away the files of other timelines, of which there are none.
+    offered_index = int(text.rpartition("--until-index ")[2])
+    assert offered_index == names.parse_segment(segment_files(twin.archive)[1].name).first_index - 1
+    assert plan(cluster, parse_target(until_index=offered_index)).path.cut.index == offered_index
 
 
 def test_without_the_history_file_nothing_is_guessed(cluster: Cluster) -> None:
