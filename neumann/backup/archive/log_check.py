@@ -6,9 +6,11 @@ So it finds gaps from the files themselves, never from a record of what was arch
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from neumann.backends.router import key_file_of
 from neumann.backup.archive.catalog import Catalog, gap
 from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.missing_history import push_from_node
@@ -152,10 +154,11 @@ def _ownership_problems(catalog: Catalog) -> list[NeumannError]:
     # A history file has no first index. An unusable one is already among the catalog's problems.
     corrupt = {problem.timeline for problem in catalog.problems if not problem.first_index}
     with_log = {segment.timeline for segment in catalog.newest()}
+    key_file = key_file_of(catalog.disk, posixpath.dirname(catalog.directory))
     for timeline in sorted(with_log - catalog.histories.keys() - corrupt):
         missing = ArchiveGap(
             f"timeline {timeline}: its history file is missing from the archive",
-            remedy=push_from_node(catalog.directory, timeline),
+            remedy=push_from_node(catalog.directory, timeline, key_file),
         )
         problems.append(mark_repairable(missing, "history"))
     return problems

@@ -34,9 +34,12 @@ def history_remedy(repository: Backend, key_file: str, timeline: Timeline, liste
     return push_from_node(directory, timeline, key_file)
 
 
-def push_from_node(directory: str, timeline: Timeline, key_file: str = "") -> str:
+def push_from_node(directory: str, timeline: Timeline, key_file: str) -> str:
     """Return the advice to archive the file again. Unlike `cp`, that works for every kind of archive."""
     path = f"DATA_DIR/{names.RAFT}/{names.history_name(timeline)}"
     key_option = ["--encryption-key-file", key_file] if key_file else []
     push = admin_command("wal-push", path, directory, *key_option)
-    return f"archive it again, where DATA_DIR is the directory of a node that has led that timeline: {push}"
+    return (
+        "archive it again, where DATA_DIR is the directory of a node that has led that timeline "
+        f"(after a restore there, its aside/ID): {push}"
+    )
