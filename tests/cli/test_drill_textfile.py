@@ -55,6 +55,7 @@ def test_standard_output_gets_only_the_metrics(drill, name, tmp_path, monkeypatc
 def test_a_redirected_descriptor_keeps_its_link_and_the_other_output(drill, tmp_path):
     """Bug: root's drill replaced the link /dev/stdout or /dev/stderr with a regular file."""
     with open(tmp_path / "log", "wb", buffering=0) as log:
+        os.set_inheritable(log.fileno(), True)  # as a shell passes it
         (tmp_path / "stderr").symlink_to(f"/proc/self/fd/{log.fileno()}")
         log.write(b"before\n")
         assert drill(tmp_path / "stderr").code == 0
@@ -69,6 +70,7 @@ def test_a_redirected_descriptor_keeps_its_link_and_the_other_output(drill, tmp_
 def test_a_descriptor_may_be_a_socket_as_under_systemd(drill):
     writer, reader = socket.socketpair()
     with writer, reader:
+        writer.set_inheritable(True)
         assert drill(f"/proc/self/fd/{writer.fileno()}").code == 0
 
         assert PASSED.encode() in reader.recv(4096)
