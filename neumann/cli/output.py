@@ -14,8 +14,12 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import TYPE_CHECKING
 
 from neumann.progress import UNKNOWN
+
+if TYPE_CHECKING:
+    from _typeshed import ReadableBuffer
 
 Advance = Callable[[int, int], None]
 """Reports progress as (done, total), in entries, bytes or any other unit. It may be called often."""
@@ -82,10 +86,29 @@ def is_standard_output(path: str | None) -> bool:
     return path in ("-", "/dev/stdout", "/dev/fd/1", "/proc/self/fd/1")
 
 
-def use_utf8_if_redirected() -> None:
-    """Write UTF-8 to a pipe or a file whatever the locale, because import and revert expect it."""
-    if isinstance(sys.stdout, io.TextIOWrapper) and not sys.stdout.isatty():
-        sys.stdout.reconfigure(encoding="utf-8")
+def prepare_for_rows() -> None:
+    """Set up a redirected standard output for rows or changes, which another command may read back."""
+    if not isinstance(sys.stdout, io.TextIOWrapper) or sys.stdout.isatty():
+        return
+
+    # import and revert expect UTF-8, whatever the locale.
+    sys.stdout.reconfigure(encoding="utf-8")
+
+    # With PYTHONUNBUFFERED, Python silently drops the rest of a partial write. A buffer would cure that too,
+    # but its flush at the exit would wait for a stalled reader, even after SIGTERM.
+    if isinstance(sys.stdout.buffer, io.FileIO):
+        file = _CompleteWrites(sys.stdout.fileno(), "w", closefd=False)
+        sys.stdout = io.TextIOWrapper(file, encoding="utf-8", write_through=True)
+
+
+class _CompleteWrites(io.FileIO):
+    """An unbuffered file whose `write` takes all its bytes, or raises."""
+
+    def write(self, data: ReadableBuffer, /) -> int:
+        whole = rest = memoryview(data)
+        while rest:
+            rest = rest[os.write(self.fileno(), rest) :]
+        return len(whole)
 
 
 # --- escaping ------------------------------------------------------------------------------------

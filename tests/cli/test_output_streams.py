@@ -102,6 +102,14 @@ def test_an_export_waits_for_the_reader_of_a_non_blocking_pipe(export_to_a_small
     assert json.loads(output)["value"] == LARGE_VALUE
 
 
+def test_an_unbuffered_export_never_loses_rows_silently(export_to_a_small_pipe):
+    """Bug: with PYTHONUNBUFFERED, it dropped what a non-blocking pipe refused, and exited with 0."""
+    code, output = export_to_a_small_pipe(1, PYTHONUNBUFFERED="1")
+
+    # A reader that empties the pipe in time lets the export finish.
+    assert code == 1 or json.loads(output)["value"] == LARGE_VALUE
+
+
 def test_cluster_info_takes_a_dash_for_standard_output(online, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 

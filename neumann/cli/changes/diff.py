@@ -71,7 +71,7 @@ def _line_writer(path: str | None) -> Iterator[Callable[[str], object] | None]:
     if path is None:
         yield None
     elif output.is_standard_output(path):
-        output.use_utf8_if_redirected()
+        output.prepare_for_rows()
         yield output.write
     else:
         with private_output(settings.absolute(path)) as file:
@@ -89,6 +89,6 @@ def _with_progress(changes: Iterable[RowChange], *, quiet: bool) -> Iterator[Row
 
 def print_lines(changes: Iterable[RowChange]) -> None:
     """Print the changes as JSON Lines."""
-    output.use_utf8_if_redirected()
+    output.prepare_for_rows()
     for change in changes:
         output.write(change_line(change))

@@ -103,7 +103,7 @@ def export(
 @contextlib.contextmanager
 def _open_output(path: str | None) -> Iterator[TextIO]:
     if path is None or output.is_standard_output(path):
-        output.use_utf8_if_redirected()
+        output.prepare_for_rows()
         with naming_full_disk("standard output"):
             yield sys.stdout
     else:
