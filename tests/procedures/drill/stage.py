@@ -60,6 +60,7 @@ class Stage:
     """
 
     def __init__(self, root: Path, row_count: int, data_path: str = DATA_PATH) -> None:
+        root.mkdir(parents=True, exist_ok=True)
         self.root = root
         self.record = Record(root / "record.jsonl")
         self._row_count = row_count
