@@ -64,8 +64,10 @@ def bytes_needed_for_tables(cluster: Cluster, options: RestoreOptions) -> int:
     needed = plan.needed_bytes
 
     assert plan_restore(make_env(DiskWithFreeSpace(needed)), options).needed_bytes == needed
-    with pytest.raises(DiskFull, match=f"{needed - 1} bytes free and {needed} are needed"):
+    with pytest.raises(DiskFull, match=f"{needed - 1} bytes free and {needed} are needed") as refused:
         plan_restore(make_env(DiskWithFreeSpace(needed - 1)), options)
+    is_in_place = not plan.destination.to  # A new directory has nothing set aside.
+    assert ("aside-delete" in refused.value.remedy) == is_in_place
 
     return needed - SEGMENT_BYTES - plan.path.log_bytes
 
