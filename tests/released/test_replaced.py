@@ -1,4 +1,4 @@
-"""Today's code continues a cluster with a replaced member, as each release from 0.9.0 to 0.15.0 stored it.
+"""Today's code continues a cluster with a replaced member, as each release from 0.9.0 to 0.16.0 stored it.
 
 In each archive, `n1/` to `n4/` are data directories, and n4 has replaced n3. All nodes stopped cleanly, so
 each has recorded its last commit. The replacement and the newest rows are only in the log, after the backup
@@ -31,9 +31,7 @@ BEFORE = {f"s{n:02}": {"on": False, "limit": n, "share": 1.0} for n in range(20)
 AFTER = {key: value | {"on": True} for key, value in BEFORE.items() if key >= "s05"} | {"ü ☃": None}
 
 
-@pytest.fixture(
-    params=[f"replaced-{name}.tar.gz" for name in ("v4.1", "v4.2", "v4.3", "v4.4", "v4.5", "v4.6", "v4.7")]
-)
+@pytest.fixture(params=[f"replaced-v4.{number}.tar.gz" for number in range(1, 9)])
 def stored(request, tmp_path):
     """The directory of one release's unpacked archive."""
     root = tmp_path / "stored"
