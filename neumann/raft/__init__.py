@@ -71,10 +71,8 @@ The modules:
     log.py          where each frame ends
     membership.py   the configurations in the log
     quorum.py       majorities and promotions
-    invariants.py   what must hold after every input
 """
 
-from neumann.raft import invariants
 from neumann.raft.config import InitialState, RaftConfig, Random
 from neumann.raft.core import Raft
 from neumann.raft.log import FrameLog, FrameRange, Run
@@ -94,5 +92,4 @@ __all__ = [
     "Ready",
     "Role",
     "Run",
-    "invariants",
 ]

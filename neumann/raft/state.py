@@ -4,7 +4,7 @@ election.py, follower.py and replication.py work on this state, but only core.py
 here does I/O. Writes and messages are queued in `outbox` for the *driver*, the caller of the core, which
 reports back when a write is durable. The log consists of *frames*, which are runs of entries of one term.
 
-invariants.py checks that:
+tests/raft/invariants.py checks that:
 
 * applied_index <= commit_index <= log.last.index, and durable_index <= log.last.index;
 * term and commit_index never decrease;

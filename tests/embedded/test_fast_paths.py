@@ -33,8 +33,9 @@ from neumann.errors import (
 )
 from neumann.node.direct import read_now
 from neumann.node.replica import applier
-from neumann.raft import Raft, invariants
+from neumann.raft import Raft
 from neumann.storage.store.store import COLD
+from tests.raft import invariants
 
 pytestmark = pytest.mark.integration
 

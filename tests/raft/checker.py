@@ -30,8 +30,9 @@ from typing import TYPE_CHECKING
 
 from neumann.format.ids import NO_CANDIDATE, Candidate, LogPoint
 from neumann.format.message import Append, AppendReply, Message, SnapshotOffer, VoteReply
-from neumann.raft import Raft, Ready, invariants, quorum
+from neumann.raft import Raft, Ready, quorum
 from neumann.raft.reads import NO_ROUND
+from tests.raft import invariants
 
 if TYPE_CHECKING:
     from tests.raft.harness import Node, Packet, World

@@ -6,7 +6,7 @@ propose the frame, sync it, and take the Ready (the core's output) that reports 
 
 from __future__ import annotations
 
-from neumann.raft import invariants
+from tests.raft import invariants
 from tests.raft.build import core_with, frames, make_durable, take_ready
 from tests.raft.disk import members
 

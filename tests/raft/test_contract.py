@@ -24,7 +24,8 @@ from neumann.format import special
 from neumann.format.frame import Frame, Kind
 from neumann.format.ids import NO_CANDIDATE, Candidate, Configuration, Incarnation
 from neumann.format.message import Append, Message
-from neumann.raft import FrameLog, InitialState, Raft, RaftConfig, Ready, invariants
+from neumann.raft import FrameLog, InitialState, Raft, RaftConfig, Ready
+from tests.raft import invariants
 from tests.raft.disk import BASE, members, storage_of
 
 NAMES = "abc"

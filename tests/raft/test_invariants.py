@@ -1,4 +1,4 @@
-"""The core's self-checks (neumann/raft/invariants.py) detect each violation, hand-made or from a planted bug.
+"""The checks of invariants.py detect each violation, hand-made or from a planted bug.
 
 `check_step` compares two observations of one core, before and after an input. An observation's `ends` are the
 ends of its last frames (batches of entries), newest first. Its `matches` say, for each follower, which
@@ -14,13 +14,14 @@ import pytest
 
 from neumann.format.ids import Incarnation, LogPoint
 from neumann.format.message import AppendReply
-from neumann.raft import Role, invariants
-from neumann.raft.invariants import Observation
+from neumann.raft import Role
 from tests.campaigns.mutations.plant import planted
 from tests.campaigns.mutations.table import MUTATIONS
+from tests.raft import invariants
 from tests.raft.build import append, core_with, frames
 from tests.raft.disk import BASE, candidate, storage_of
 from tests.raft.harness import World
+from tests.raft.invariants import Observation
 
 # Each pair is (term, entry count), so the frames end at the indexes 1, 3 and 4.
 LOG = frames((1, 1), (2, 2), (2, 1))

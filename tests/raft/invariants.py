@@ -1,4 +1,4 @@
-"""Checks the invariants of one Raft core after an input. For tests and the simulation, not for production.
+"""Checks the invariants of one Raft core after an input, for the tests and the simulation.
 
 `check` looks at one state. `check_step` compares two states of the same core with only inputs between them
 (a restart begins a new series). Both raise AssertionError. Other code, which sees all nodes, checks what
