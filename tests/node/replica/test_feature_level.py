@@ -63,6 +63,7 @@ async def test_one_member_without_the_level_holds_it_back(
         leader = next(member.node for member in running if leads(member.node))
         assert leader.replica is not None
         duties = leader.replica.duties
+        monkeypatch.setattr("neumann.node.replica.leader.FEATURE_LEVEL", NEXT_LEVEL)
         names = {member.node.config.node.id for member in running}
         followers = sorted(names - {leader.config.node.id})
 
@@ -71,12 +72,12 @@ async def test_one_member_without_the_level_holds_it_back(
             announced |= dict.fromkeys(upgraded, NEXT_LEVEL)
             for _ in range(2):
                 await leader.barrier()
-            assert duties._feature_level(NEXT_LEVEL) == FEATURE_LEVEL
+            assert duties._feature_level() == FEATURE_LEVEL
 
         # It rises when both do.
         announced |= dict.fromkeys(followers, NEXT_LEVEL)
-        await until(lambda: duties._feature_level(NEXT_LEVEL) == NEXT_LEVEL, "all have announced it")
+        await until(lambda: duties._feature_level() == NEXT_LEVEL, "all have announced it")
 
         # A member that is down holds it back again.
         await next(member for member in running if member.node.config.node.id == followers[0]).stop()
-        await until(lambda: duties._feature_level(NEXT_LEVEL) == FEATURE_LEVEL, "one is away")
+        await until(lambda: duties._feature_level() == FEATURE_LEVEL, "one is away")
