@@ -27,7 +27,7 @@ from bench.harness.peak_memory import COMBINATIONS
 from bench.harness.stage import OURS, THEIRS, Stage
 from tests.support.environment import isolate
 from tests.support.process import StartFailed
-from tests.support.releases import RELEASED
+from tests.support.releases import LAST
 
 FAILURES = (LoadFailed, StartFailed, OSError)  # a TimeoutError is an OSError
 """The errors of a benchmark that may succeed on another machine."""
@@ -68,7 +68,7 @@ def parse_arguments(catalog: dict[str, Benchmark]) -> argparse.Namespace:
     parser.add_argument("--keep", type=Path, metavar="DIR", help="keep and reuse busy_store's repositories")
     parser.add_argument("--prepare", action="store_true", help="with --keep: only create them")
     parser.add_argument(
-        "--against", choices=RELEASED, metavar="VERSION", help="compare with this earlier release"
+        "--against", choices=[LAST], metavar="VERSION", help=f"compare with the last release, {LAST}"
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results there as well")
     parser.add_argument("--only", choices=(OURS, THEIRS), help="measure one side, for finding things out")

@@ -61,7 +61,6 @@ class _Neumann:
         self._repository = root / "repository"
         self._repository.mkdir()
         self._backed_up_bytes = 0
-        self.can_compact = hasattr(db, "compact")  # 0.7.0 cannot.
 
     async def put_all(self, rows: Batch) -> None:
         await self._db.batch([neumann.Put(TABLE, key, value) for key, value in rows])
@@ -100,8 +99,6 @@ class _Neumann:
 
 class _Rocks:
     """RocksDB behind the same interface. Its backup consists of its table files, so that has no figure."""
-
-    can_compact = True
 
     def __init__(self, db: Rocks, root: Path) -> None:
         self._db = db
@@ -177,10 +174,9 @@ async def _delete_and_compact(store: _Store, records: int, fresh: Sizes) -> dict
     sizes = await store.sizes(_IDLE_AFTER_DELETES_S)
     figures = {f"{name}_deleted": size / ideal[name] for name, size in sizes.items()}
 
-    if store.can_compact:
-        await store.compact()
-        sizes = await store.sizes(_IDLE_S)
-        figures |= {f"{name}_compacted": size / ideal[name] for name, size in sizes.items()}
+    await store.compact()
+    sizes = await store.sizes(_IDLE_S)
+    figures |= {f"{name}_compacted": size / ideal[name] for name, size in sizes.items()}
     return figures
 
 

@@ -13,11 +13,12 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from neumann.backup.data_directory.adopt import empty_base, write_member
 from neumann.env.clock import RealEntropy
 from neumann.env.disk import RealDisk
 from neumann.format import command
+from neumann.format.helper_messages import MergeRequest
 from neumann.format.ids import ID_BYTES, LogPoint
 from neumann.format.manifest import Manifest, TableRef
 from neumann.format.names import Paths
@@ -27,9 +28,6 @@ from neumann.storage.store.compaction import choose, drops_tombstones, install
 from neumann.storage.store.manifests import write_manifest
 from neumann.storage.store.memtable import sorted_runs
 from neumann.storage.store.table_writer import write_runs
-
-if TYPE_CHECKING:  # Earlier releases lack this module.
-    from neumann.format.helper_messages import MergeRequest
 
 TABLE = "rows"
 FLUSH_ROWS = 10_000
@@ -94,9 +92,6 @@ def fill_store(directory: Path, rows: int, base: Manifest, seed: int = 1) -> Man
 
 def fill_member(data: Path, rows: int, node_id: str, address: str, seed: int = 1) -> None:
     """Create the data directory of a node that is the only voter of a cluster with that many rows."""
-    # random_puts.py imports this file on earlier releases, which may have these functions elsewhere.
-    from neumann.backup.data_directory.adopt import empty_base, write_member
-
     entropy = RealEntropy()
     disk = RealDisk()
     paths = Paths(str(data))

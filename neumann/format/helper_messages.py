@@ -1,7 +1,7 @@
 """Declares the request and the result of each job that a helper process runs (env/worker.py).
 
-If the package is upgraded under a running node, that node starts helpers of the new release. So never rename
-or remove a key, and make a new one `NotRequired`. tests/format/test_helper_messages.py pins the keys.
+If the package is upgraded under a running node, that node starts helpers of the new release. So keep the keys
+of the last release, and make a new one `NotRequired`. tests/format/test_helper_messages.py pins the keys.
 
 The messages travel as MessagePack, so a list or a NamedTuple arrives as a plain tuple.
 """
@@ -96,7 +96,7 @@ class CountContentRequest(TypedDict):
 class CountContentResult(TypedDict):
     rows: int
     content_digest: str
-    time_ns: NotRequired[int]
+    time_ns: int
 
 
 class CheckStateRequest(TypedDict):
@@ -205,7 +205,7 @@ class ListingParams(TypedDict):
     cluster_id: bytes
     timeline: str
     """Empty if no replica runs."""
-    is_serving: NotRequired[bool]
+    is_serving: bool
     is_stored: bool
     """Whether the listing of a large repository is cached in that repository."""
 

@@ -51,7 +51,7 @@ def exact_selector(writer: str) -> str:
 def selects_program(selector: str, program: str) -> bool:
     """Return whether a value of --writer selects all runs of a program, as `program_of` names it.
 
-    Up to release 0.7.0, `unnamed` was the way to select writes over HTTP, so it still includes them.
+    `unnamed` includes the writes over HTTP whose sender gave no name.
     """
     if selector == UNNAMED:
         return program == WITHOUT_SESSION or is_default_http_name(program)

@@ -128,7 +128,7 @@ class ProtectionJson(TypedDict):
 
 
 class LegacyProtectionJson(TypedDict):
-    """The state of protection under the names of earlier releases."""
+    """The state of protection, as the status of the archive repeats it."""
 
     place: str
     last_backup: str | None

@@ -13,6 +13,7 @@ from bench import aged_store, litestream, shared, store_size, ycsb
 from bench.harness.load import Missing, require_conda
 from bench.harness.measured import Measured
 from bench.harness.stage import OURS, Stage
+from tests.support.releases import LAST
 
 pytestmark = pytest.mark.integration
 
@@ -95,10 +96,10 @@ def test_ycsb(tmp_path_factory):
 
 @pytest.mark.release("benchmarks")
 def test_aged_store(tmp_path):
-    figures = aged_store.measure(Stage(tmp_path, quick=True, against="0.7.0")).to_json()
+    figures = aged_store.measure(Stage(tmp_path, quick=True, against=LAST)).to_json()
 
-    # Each size is a multiple of that of a fresh load. The backups of 0.7.0 grew with the store's age.
-    assert figures["theirs"]["0.7.0_backup_worst"] > 3
+    # Each size is a multiple of that of a fresh load.
+    assert figures["theirs"][f"{LAST}_backup_compacted"] <= 1.1
     assert figures["ours"]["tables_compacted"] <= 1.1
     assert figures["ours"]["backup_compacted"] <= 1.1
     assert figures["ours"]["written_ratio"] > 0

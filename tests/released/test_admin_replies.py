@@ -1,8 +1,8 @@
-"""The keys of the admin replies stay as they are, because scripts and other releases read them.
+"""The keys of the admin replies stay as they are, because scripts and the last release read them.
 
 mypy accepts a key that is renamed at both ends, so admin-replies.txt states the keys a second time. A line
 has a route, the path to an object in its reply if that is nested, and the object's keys. `?` marks an
-optional key. Add new keys there, but never rename or remove one.
+optional key. Keep every key that the manual shows, or that the last release reads.
 """
 
 from __future__ import annotations

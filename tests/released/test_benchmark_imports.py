@@ -1,8 +1,8 @@
-"""`scripts/bench --against` runs some benchmark modules on an earlier release, so they must import there."""
+"""`scripts/bench --against` runs some benchmark modules on the last release, so they must import there."""
 
 import pytest
 
-from tests.support.releases import check_out, run_in
+from tests.support.releases import LAST, check_out, run_in
 
 pytestmark = pytest.mark.integration
 
@@ -10,4 +10,4 @@ MODULES = "aging", "indexed_sql", "large_puts", "random_puts", "select_star", "s
 
 
 def test_they_import_nothing_that_the_release_lacks(tmp_path):
-    run_in(check_out(tmp_path, "0.14.0"), f"from bench.harness import {', '.join(MODULES)}")
+    run_in(check_out(tmp_path, LAST), f"from bench.harness import {', '.join(MODULES)}")

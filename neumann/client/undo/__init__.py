@@ -7,7 +7,7 @@ a later write. A *spool* is a temporary file for intermediate results.
 
 row_change.py       one change of a row
 change.py           its internal form, with packed values
-extras.py           keeps `writer` and `warnings` in copies and pickles
+extras.py           keeps `writer` and `warnings` in copies
 fields.py           compares and describes the fields of two values (no I/O)
 conditions.py       the conditions of `where` (no I/O)
 source.py           what a diff or a history knows beyond its changes

@@ -1,8 +1,7 @@
-"""Adds attributes to a released named tuple, whose length, equality and pickles must stay compatible."""
+"""Adds attributes to a named tuple whose length and equality are documented, and so must stay."""
 
 from __future__ import annotations
 
-from collections import UserList
 from collections.abc import Iterable
 from typing import Any, TypeVar
 
@@ -10,22 +9,15 @@ _Class = TypeVar("_Class", bound=type[Any])
 
 
 def keeps_extras(cls: _Class) -> _Class:
-    """Make copies, pickles and `_replace` keep the attributes that this subclass of a named tuple declares.
-
-    A plain named tuple, as in release 0.6.0, cannot load a pickle with attributes. So they are attached to
-    the argument of `_make`, where that release ignores them."""
+    """Make `_replace` keep the attributes that this subclass of a named tuple declares."""
     extended: Any = cls
     names = tuple(cls.__annotations__)
 
     def _make(subclass: Any, iterable: Iterable[Any]) -> Any:
         made = super(extended, subclass)._make(iterable)
+        # Stored pickles of releases up to 0.16.0 call this method, and pass the attributes in this way.
         vars(made).update(getattr(iterable, "extras", {}))
         return made
-
-    def reduce(self: Any) -> tuple[Any, ...]:
-        items: Any = UserList(self)
-        items.extras = vars(self)
-        return self._make, (items,)
 
     def replace(self: Any, /, **fields: Any) -> Any:
         extras = {name: fields.pop(name) for name in names if name in fields}
@@ -34,6 +26,5 @@ def keeps_extras(cls: _Class) -> _Class:
         return made
 
     extended._make = classmethod(_make)
-    extended.__reduce__ = reduce
     extended._replace = extended.__replace__ = replace
     return cls

@@ -225,14 +225,14 @@ def archive_status(replica: Replica, archiver: Archiver, protection: ProtectionS
         "last_failure": time_text(status.last_failure_ns, 3) if status.last_failure_ns else None,
     }
     if protection is not None:
-        _add_legacy_fields(body, replica, protection, trouble)
+        _add_protection_fields(body, replica, protection, trouble)
     return body
 
 
-def _add_legacy_fields(
+def _add_protection_fields(
     body: ArchiveReply, replica: Replica, protection: ProtectionStatus, trouble: str
 ) -> None:
-    """Repeat the protection status under the keys of earlier releases."""
+    """Add `protect` and `repo`, the form of the protection status that scripts and commands read."""
     metrics = replica.metrics.protected
     body["protect"] = {
         "place": replica.config.backup.protect,
