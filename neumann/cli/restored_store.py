@@ -7,6 +7,8 @@ the default port may be another one.
 
 from __future__ import annotations
 
+import os
+
 from neumann.cli import settings
 from neumann.cli.call import Call
 from neumann.config import Config
@@ -60,8 +62,9 @@ def clone_flags(call: Call, node_id: str, data_dir: str, to: str) -> NodeFlags:
 
     # The clone is about to get another repository.
     flags = _configured_flags(call, config, is_embedded=is_embedded)._replace(repo="", key_file="")
-    if call.admin not in (None, _url_of(config)) and not is_embedded:
-        # NEUMANN_ADMIN may name the original, and would override the configuration.
+    other_node = call.admin or os.environ.get("NEUMANN_ADMIN")
+    if other_node and other_node != _url_of(config) and not is_embedded:
+        # NEUMANN_ADMIN may name the original, and would apply to a step that has no --config.
         flags = flags._replace(admin=_url_of(config), token_file=config.security.token_file)
     return flags
 

@@ -23,7 +23,7 @@ from neumann.config.keys import (
     is_loopback,
     split_address,
 )
-from neumann.config.reader import decode, empty_variable_warnings, from_dict, from_names, load, unknown_names
+from neumann.config.reader import decode, from_dict, from_names, load, unknown_names
 from neumann.config.validation import check
 from neumann.config.values import parse_duration, parse_size
 
@@ -46,7 +46,6 @@ __all__ = [
     "changes",
     "check",
     "decode",
-    "empty_variable_warnings",
     "from_dict",
     "from_names",
     "hide",

@@ -64,13 +64,42 @@ def load(
     `environ` may hold anything; only NEUMANN_X__Y is read. `overrides` come from the command line, such as
     {"node.id": "n1"}; None among them means not given.
     """
-    given = _from_text(text, where) | _from_environ(environ or {})
+    variables = _from_environ(environ or {})
+    flags: dict[_Key, RawValue] = {}
     for name, value in (overrides or {}).items():
         section, _, key = name.partition(".")
         assert key in _KEYS[section], name
         if value is not None:
-            given[section, key] = RawValue(value, "command line")
-    return _build(given)
+            flags[section, key] = RawValue(value, "command line")
+
+    try:
+        in_file = _from_text(text, where)
+        given = in_file | variables | flags
+        _refuse_cleared_values(in_file, given)
+        return _build(given)
+    except RecursionError:  # Both the TOML parser and the `repr` of a wrong value recurse.
+        raise ConfigError(
+            f"{where}: a value is nested too deeply", remedy="no key takes more than a flat list"
+        ) from None
+
+
+def _refuse_cleared_values(in_file: Mapping[_Key, RawValue], given: Mapping[_Key, RawValue]) -> None:
+    """Raise ConfigError if an empty variable in `given` has replaced a value of the file.
+
+    Docker Compose passes an unset `${X}` as an empty variable, which would turn off encryption, tokens or
+    backups. A list such as `${X},${Y}` then has only its separators.
+    """
+    for (section, key), original in in_file.items():
+        winner = given[section, key]
+        is_empty_variable = winner.is_text and not str(winner.value).replace(",", "").strip()
+        if is_empty_variable and original.value:
+            raise refusal(
+                winner.origin,
+                section,
+                key,
+                f"is empty, which would clear the value in {original.origin}",
+                "unset the variable, or remove that key from the file",
+            )
 
 
 def _from_text(text: str, where: str) -> dict[_Key, RawValue]:
@@ -79,7 +108,7 @@ def _from_text(text: str, where: str) -> dict[_Key, RawValue]:
     lines = dict(_key_lines(text))
     try:
         tree = tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
+    except ValueError as error:  # TOMLDecodeError, or a number with too many digits
         raise _syntax_error(error, text, where, lines) from error
     return _from_tree(tree, where, lines)
 
@@ -144,27 +173,6 @@ def unknown_names(environ: Mapping[str, str]) -> list[str]:
     return [
         name for name in _neumann_variables(environ) if "__" not in name and name not in _NON_KEY_VARIABLES
     ]
-
-
-def empty_variable_warnings(
-    text: str, where: str, environ: Mapping[str, str], overrides: Mapping[str, object]
-) -> list[str]:
-    """Return a warning for each empty variable that clears a value of the file. The arguments are `load`'s.
-
-    Docker Compose passes an unset `${X}` as an empty variable, which can turn off encryption, tokens or
-    backups. That is not refused, because a deployment may intend it.
-    """
-    in_file = _from_text(text, where)
-    warnings = []
-    for (section, key), variable in _from_environ(environ).items():
-        has_flag = overrides.get(f"{section}.{key}") is not None
-        cleared = in_file.get((section, key))
-        if variable.value == "" and not has_flag and cleared is not None and cleared.value:
-            warnings.append(
-                f"{variable.origin}: the variable is empty, which turns off [{section}] {key} of "
-                f"{cleared.origin}; unset the variable, or remove that key if this is intended"
-            )
-    return warnings
 
 
 def _neumann_variables(environ: Mapping[str, str]) -> list[str]:

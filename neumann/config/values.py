@@ -13,6 +13,7 @@ from dataclasses import MISSING, Field
 from typing import Any, NamedTuple
 
 from neumann.config.keys import NODE_ID, hide, split_address
+from neumann.config.urls import hide_credentials
 from neumann.config.validation import refusal
 from neumann.errors import BadInput
 
@@ -50,7 +51,7 @@ def convert_value(section: str, spec: Field[Any], given: RawValue) -> object:
         if metadata["choices"] and value not in metadata["choices"]:
             raise ValueError("one of " + ", ".join(metadata["choices"]))
     except ValueError as error:
-        shown = hide(secret=True) if metadata["secret"] else repr(given.value)
+        shown = hide(secret=True) if metadata["secret"] else hide_credentials(repr(given.value))
         message = f"must be {error}, not {shown}"
         raise refusal(given.origin, section, spec.name, message, "") from error
     return value
@@ -85,8 +86,12 @@ def parse_peers(entries: list[str]) -> dict[str, str]:
 
     An entry may hold several nodes, with commas or spaces between them.
     """
+    text = " ".join(entries)
+    if "@" in text:  # This comes first, because a password may contain a comma or a space.
+        raise ValueError('entries like "n1=host:7878", without credentials')
+
     peers: dict[str, str] = {}
-    for entry in " ".join(entries).replace(",", " ").split():
+    for entry in text.replace(",", " ").split():
         node_id, equals, address = entry.partition("=")
         if not equals or not NODE_ID.fullmatch(node_id):
             raise ValueError(f'entries like "n1=host:7878"; {entry!r} is invalid')

@@ -1,6 +1,6 @@
-"""An empty environment variable overrides the configuration file, with a warning.
+"""An empty environment variable that would clear a value of the configuration file is refused.
 
-Bug: it silently turned off encryption, tokens or backups.
+Bug: it turned off encryption, tokens or backups, with at most a warning.
 
 `sole_node` is a server that is not started yet. Its configuration file ends with the section [backup].
 """
@@ -9,9 +9,9 @@ import subprocess
 
 import pytest
 
-from neumann.config import empty_variable_warnings
+from neumann import config
+from neumann.errors import ConfigError
 from tests.support.cli import NEUMANN, run_admin
-from tests.support.polling import wait_until
 
 KEY_VARIABLE = "NEUMANN_BACKUP__ENCRYPTION_KEY_FILE"
 
@@ -33,52 +33,57 @@ def test_config_check_names_the_variable(tmp_path, monkeypatch, section, key):
 
     ended = run_admin(("config-check", path), {variable: ""}, monkeypatch)
 
-    assert ended.code == 0
+    assert ended.code == ConfigError.exit_code
     assert variable in ended.err
     assert "may-be-secret" not in ended.err
 
 
+@pytest.mark.parametrize("value", ["", " ", ",,"])
+def test_a_list_without_entries_does_not_clear_the_peers(value):
+    with pytest.raises(ConfigError, match="NEUMANN_NODE__PEERS"):
+        config.load('[node]\nid = "n1"\npeers = ["n2=b:1"]', "file", {"NEUMANN_NODE__PEERS": value})
+
+
 @pytest.mark.parametrize(
-    ("line", "value", "flag"),
+    ("line", "value", "flag", "expected"),
     [
-        pytest.param("", "", None, id="not in the file"),
-        pytest.param('advertise = ""', "", None, id="empty in the file too"),
-        pytest.param('advertise = "a:1"', "b:1", None, id="another value"),
-        pytest.param('advertise = "a:1"', "", "c:1", id="a flag overrides both"),
+        pytest.param("", "", None, "127.0.0.1:7878", id="not in the file"),
+        pytest.param('advertise = ""', "", None, "127.0.0.1:7878", id="empty in the file too"),
+        pytest.param('advertise = "a:1"', "b:1", None, "b:1", id="another value"),
+        pytest.param('advertise = "a:1"', "", "c:1", "c:1", id="a flag overrides both"),
     ],
 )
-def test_a_variable_that_clears_nothing_has_no_warning(line, value, flag):
+def test_a_variable_that_clears_nothing_is_accepted(line, value, flag, expected):
     environ = {"NEUMANN_NODE__ADVERTISE": value}
 
-    assert empty_variable_warnings(f"[node]\n{line}", "file", environ, {"node.advertise": flag}) == []
+    loaded = config.load(f'[node]\nid = "n1"\n{line}', "file", environ, {"node.advertise": flag})
+
+    assert loaded.node.advertise == expected
 
 
 @pytest.mark.integration
-def test_the_server_warns_at_a_check_a_start_and_a_reload(sole_node, admin):
+def test_the_server_does_not_start(sole_node):
     sole_node.config.write_text(sole_node.config.read_text() + 'encryption_key_file = "/backup.key"\n')
-    launcher = ("env", f"{KEY_VARIABLE}=", NEUMANN)
+    start = ["env", f"{KEY_VARIABLE}=", NEUMANN, "--config", sole_node.config, "--bootstrap"]
 
-    check = [*launcher, "--config", sole_node.config, "--check-config"]
-    assert KEY_VARIABLE in subprocess.run(check, capture_output=True, text=True, check=True).stderr
+    ended = subprocess.run(start, capture_output=True, text=True, timeout=30)
 
-    sole_node.start("--bootstrap", launcher=launcher)
-    wait_until(lambda: sole_node.log.read_text().count(KEY_VARIABLE) == 1, "the warning of the start")
-
-    assert admin("reload", "--admin", sole_node.admin_url).code == 0
-    wait_until(lambda: sole_node.log.read_text().count(KEY_VARIABLE) == 2, "the warning of the reload")
+    assert ended.returncode == ConfigError.exit_code
+    assert KEY_VARIABLE in ended.stderr
+    assert not sole_node.data.exists()
 
 
 @pytest.mark.integration
-def test_a_backup_warns_if_only_its_own_environment_clears_the_key(sole_node, tmp_path, monkeypatch):
-    """The node's log says nothing then. A command that uses no repository has no reason to warn."""
+def test_a_backup_writes_nothing_if_only_its_own_environment_clears_the_key(sole_node, tmp_path, monkeypatch):
     sole_node.start("--bootstrap")
     sole_node.config.write_text(sole_node.config.read_text() + 'encryption_key_file = "/backup.key"\n')
     environ = {"NEUMANN_CONFIG": str(sole_node.config), KEY_VARIABLE: ""}
 
-    put = run_admin(("put", "t", "k", "1"), environ, monkeypatch)
-    backup = run_admin(("backup", "--repo", tmp_path / "new", "--init"), environ, monkeypatch)
+    for node_options in ((), ("--admin", sole_node.admin_url)):
+        ended = run_admin(
+            ("backup", "--repo", tmp_path / "new", "--init", *node_options), environ, monkeypatch
+        )
 
-    assert put.code == 0
-    assert backup.code == 0
-    assert KEY_VARIABLE not in put.err
-    assert backup.err.count(KEY_VARIABLE) == 1
+        assert ended.code == ConfigError.exit_code
+        assert KEY_VARIABLE in ended.err
+        assert not (tmp_path / "new").exists()

@@ -154,16 +154,16 @@ def test_names_in_the_environment_without_effect_are_reported(
         pytest.param("# f\xfcr uns\n", id="not UTF-8"),
     ],
 )
-def test_a_broken_configuration_does_not_hide_a_running_node(
+def test_admin_reaches_a_node_beside_a_broken_configuration(
     server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, added: str
 ) -> None:
-    """Bug: while an operator edited the file, no command found the running node."""
+    """Bug: while an operator edited the file, no command reached the running node."""
     broken = tmp_path / "config.toml"
     broken.write_bytes(server.config.read_bytes() + added.encode("latin-1"))
+    environ = {"NEUMANN_CONFIG": str(broken)}
 
-    ended = run_admin(("stats", "--config", broken), {}, monkeypatch)
-    assert ended.code == 0
-    assert f"trying the node at {server.admin_url.removeprefix('http://')}" in ended.err
+    assert run_admin(("stats",), environ, monkeypatch).code == BadInput.exit_code
+    assert run_admin(("stats", "--admin", server.admin_url), environ, monkeypatch).code == 0
 
     assert run_admin(("stats", "--config", tmp_path / "none"), {}, monkeypatch).code == BadInput.exit_code
     assert run_admin(("fsck", "--config", broken), {}, monkeypatch).code == BadInput.exit_code

@@ -296,6 +296,17 @@ def test_a_restore_over_a_running_server_is_refused(online: Admin, server: Serve
     assert online("put", "t", "still", "1").code == 0
 
 
+def test_rejoin_of_the_configured_directory_ignores_the_variable(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: it went to the node in NEUMANN_ADMIN, whose directory on another machine has the same path."""
+    environ = {"NEUMANN_CONFIG": str(server.config), "NEUMANN_ADMIN": "http://127.0.0.1:1"}
+
+    ended = run_admin(("rejoin", "--data-dir", server.data, "--yes"), environ, monkeypatch)
+
+    assert ended.code == RefusedByState.exit_code  # The configured node has responded: it is the only voter.
+
+
 @pytest.mark.integration
 def test_members_are_added_listed_and_removed(online: Admin) -> None:
     # An unknown member cannot be promoted, and the only voter cannot be removed.

@@ -115,6 +115,21 @@ def test_environment_then_command_line_win() -> None:
     assert (loaded.wal.archive_timeout, loaded.wal.segment_bytes_max) == (1.5, 2 << 20)
 
 
+@pytest.mark.parametrize(
+    "line",
+    [
+        pytest.param("peers = " + "[" * 100_000, id="lists"),
+        pytest.param("peers = " + "{a=" * 100_000, id="inline tables"),
+        pytest.param("peers" + ".a" * 1500 + " = 1", id="dotted keys", marks=pytest.mark.integration),
+        pytest.param("peers = " + "9" * 5000, id="digits"),
+    ],
+)
+def test_a_value_beyond_the_limits_of_python_is_refused(line: str) -> None:
+    """Bug: it ended in a traceback."""
+    with pytest.raises(ConfigError, match=r"config\.toml"):
+        config.load(NODE + line, "config.toml")
+
+
 def test_protect_is_the_repository_of_the_commands_too() -> None:
     loaded = config.load(NODE + "[backup]\nprotect = '/backups'\nbackup_every = '12h'").backup
     assert (loaded.repo, loaded.backup_every) == ("/backups", 12 * 3600)
@@ -406,7 +421,6 @@ def test_the_names_of_kubernetes_do_no_harm() -> None:
         "a:1,b:1",
         "a:1:2",
         "h/x:1",
-        "u@h:1",
         "[::1:1",
         "[host]x:1",
         "-h:1",

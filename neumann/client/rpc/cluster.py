@@ -34,6 +34,7 @@ class Cluster:
     wants_stamps: bool = False
     names: dict[str, HostName] = field(default_factory=dict)
 
-    def greeting(self) -> tuple[object, ...]:
+    def greeting(self, *, with_token: bool = True) -> tuple[object, ...]:
         """Return the parameters of `hello`."""
-        return rpc.PROTOCOL_VERSION, self.credentials.token or None, self.cluster_id, self.timeline
+        token = self.credentials.token if with_token else ""
+        return rpc.PROTOCOL_VERSION, token or None, self.cluster_id, self.timeline
