@@ -7,6 +7,7 @@ archiving.py) has an archiver over a log with valid segments, and `cp %p ARCHIVE
 
 from __future__ import annotations
 
+import gzip
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -78,6 +79,70 @@ async def test_other_log_is_kept(real, segment, later_log, command, damage):
 
     assert await archive_over(real, segment, archived) == (False, archived)
     assert "neumann-admin restore --until latest" in real.archiver.status.remedy
+
+
+@pytest.mark.parametrize("missing_bytes", [0, 10], ids=["whole", "interrupted"])
+async def test_other_log_is_kept_in_a_compressed_file(real, segment, later_log, missing_bytes):
+    """Bug: the guide's `gzip` overwrote it."""
+    real.settings = Settings("gzip < %p > archive/%f.gz", 20.0)
+    path = real.archive / f"{segment.name}.gz"
+    compressed = gzip.compress(later_log)
+    archived = compressed[: len(compressed) - missing_bytes]
+    path.write_bytes(archived)
+
+    assert not await real.archiver.push_at_shutdown(str(segment))
+    assert path.read_bytes() == archived
+
+    # An interrupted copy of the segment itself is replaced.
+    path.write_bytes(gzip.compress(segment.read_bytes())[:-30])
+    assert await real.archiver.push_at_shutdown(str(segment))
+    assert gzip.decompress(path.read_bytes()) == segment.read_bytes()
+
+
+@pytest.fixture
+def fake_aws(real, program_dir):
+    """A function that makes the command an `aws s3 cp`, whose bucket is the directory of the archive.
+
+    Its argument is the error with which each download fails, if any.
+    """
+
+    def install(download_error: str = "") -> None:
+        (program_dir / "aws").write_text(f"""#!/bin/sh
+            test "$KEY $1 $2" = "secret s3 cp" || exit 2
+            case $3 in s3://*) test -z '{download_error}' || {{ echo '{download_error}' >&2; exit 1; }};; esac
+            exec cp "${{3#s3://}}" "${{4#s3://}}"
+        """)
+        (program_dir / "aws").chmod(0o755)
+        real.settings = Settings(f"KEY=secret {program_dir}/aws s3 cp %p s3://archive/%f", 20.0)
+
+    return install
+
+
+async def test_other_log_is_kept_in_a_bucket(real, segment, later_log, fake_aws):
+    """Bug: the runbook's `aws s3 cp` overwrote it."""
+    fake_aws()
+
+    assert await archive_over(real, segment, later_log) == (False, later_log)
+    assert await archive_over(real, segment, segment.read_bytes()[:-10]) == (True, segment.read_bytes())
+
+
+@pytest.mark.parametrize(
+    ("error", "is_archived", "warns"),
+    [
+        ("An error occurred (404) when calling the HeadObject operation", True, False),
+        ("An error occurred (403) when calling the HeadObject operation: Forbidden", True, True),
+        ("An error occurred (503) when calling the HeadObject operation", False, False),
+        ("Could not connect to the endpoint URL", False, False),
+    ],
+)
+async def test_a_failed_download_stops_the_upload_only_in_an_outage(
+    real, segment, fake_aws, caplog, error, is_archived, warns
+):
+    fake_aws(error)
+
+    assert await real.archiver.push_at_shutdown(str(segment)) == is_archived
+    assert (real.archive / segment.name).exists() == is_archived
+    assert ("cannot be checked" in caplog.text) == warns
 
 
 async def test_a_segment_of_a_newer_format_is_kept(real, segment, later_log, monkeypatch):
