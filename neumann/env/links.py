@@ -45,6 +45,14 @@ def unsafe_link_error(directories: Iterable[str]) -> RefusedByState | None:
     return None
 
 
+def is_same_directory(first: str, second: str) -> bool:
+    """Return whether both paths lead to one directory. One that cannot be reached leads to none."""
+    try:
+        return os.path.samefile(first, second)
+    except OSError:
+        return False
+
+
 def _links_on_the_way(path: str) -> Iterator[_Link]:
     """Yield each link that is followed to resolve this path, including the links in other links' targets."""
     resolved = "/"

@@ -65,6 +65,20 @@ def test_deleting_commands_refuse_a_link_to_roots_files(admin, repo, private, fo
     assert contents_of(private) == before
 
 
+def test_the_library_refuses_such_a_link_too(repo, private):
+    """Bug: only the commands checked, so `Repository.expire` overwrote root's files."""
+    backup_id = oldest_id(repo)
+    link(repo / "records/log", private)
+    before = contents_of(private)
+
+    with pytest.raises(RefusedByState):
+        Repository(repo).expire(confirm=True, keep_days=1, keep_weekly_days=1)
+    with pytest.raises(RefusedByState):
+        Repository(repo).delete(backup_id, force=True)
+
+    assert contents_of(private) == before
+
+
 def test_the_link_may_be_hidden_behind_one_of_roots(admin, repo, private):
     link(repo / "hop", "../private")
     link(repo / "tables", "hop", owner=0)

@@ -1,0 +1,42 @@
+"""Nothing is deleted in a copy of a repository that shares a linked directory with its original."""
+
+import shutil
+
+import pytest
+
+import neumann.sync
+from neumann import Repository
+from neumann.errors import RefusedByState
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture
+def original(tmp_path):
+    """A repository with the backups "first" and "second", and a wal/, of a store without `protect`."""
+    path = tmp_path / "original"
+    (path / "wal").mkdir(parents=True)
+    with neumann.sync.open(tmp_path / "data") as db:
+        for name in ("first", "second"):
+            db.put("t", name, 1)
+            db.backup(path, name=name)
+    return path
+
+
+@pytest.mark.parametrize("folder", ["wal", "snapshots"])
+def test_a_copy_that_has_kept_a_link_is_refused(admin, original, tmp_path, folder):
+    """Bug: `expire` in a copy by `cp -a` deleted the log of the original."""
+    (original / folder).symlink_to((original / folder).rename(tmp_path / "second disk"))
+    copy = shutil.copytree(original, tmp_path / "copy", symlinks=True)
+
+    assert admin("expire", "--confirm", "--repo", copy).code == RefusedByState.exit_code
+    with pytest.raises(RefusedByState):
+        Repository(copy).delete("first", force=True)
+    assert len(Repository(original).list().backups) == 2
+
+    # The original is accepted under any name, and so is a copy that has followed the link.
+    (tmp_path / "alias").symlink_to(original)
+    whole_copy = shutil.copytree(original, tmp_path / "whole copy")
+    for path in (original, tmp_path / "alias", whole_copy):
+        assert Repository(path).expire(confirm=True).confirmed
+    assert Repository(original.rename(tmp_path / "moved")).expire(confirm=True).confirmed
