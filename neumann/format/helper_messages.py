@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Generic, NotRequired, TypedDict, TypeVar
 
 if TYPE_CHECKING:
     from neumann.format.admin_replies import ClusterInfoReply
+    from neumann.format.status_replies import WindowJson
 
 RequestT = TypeVar("RequestT", bound=Mapping[str, object])
 ResultT = TypeVar("ResultT", bound=Mapping[str, object])
@@ -217,6 +218,21 @@ class ListBackupsRequest(RepositoryRequest, ListingParams):
 class ListBackupsResult(TypedDict):
     listing: str
     """The document as JSON."""
+
+
+class CheckArchiveRequest(RepositoryRequest):
+    """Asks whether the repository can restore this timeline `through` an index."""
+
+    cluster_id: bytes
+    timeline: str
+    through: int
+    chain: int | None
+    """The checksum of the cluster's log at that index, if the leader still knows it."""
+
+
+class CheckArchiveResult(TypedDict):
+    windows: Sequence[WindowJson]
+    """What the repository can restore, oldest first."""
 
 
 class SummarizeChangesRequest(TypedDict):

@@ -270,6 +270,7 @@ EXAMPLES: tuple[tuple[str, str, Any, int], ...] = (
     ("GET", "/admin/snapshots/{id}", None, 200),
     ("GET", "/admin/snapshots/{id}/content", None, 200),
     ("GET", "/admin/snapshots/{id}/files/manifest", None, 200),
+    ("POST", "/admin/snapshots/{id}/backed-up", None, 200),
     ("POST", "/admin/compact", {}, 200),
     # Pauses and restore points.
     ("POST", "/admin/writes/pause", {"max_s": 60, "reason": "an example"}, 200),

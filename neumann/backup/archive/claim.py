@@ -11,6 +11,9 @@ owner may still be running: as two timelines of one cluster, they notice each ot
 
 Once there are history files, they identify the owner (ownership.py), as they do for releases that predate
 claims. A claim that is corrupt or in cold storage then hinders neither uploads nor restores.
+
+A third file, records/claim/wiped, records that a leader had to start again in a bucket that had lost its log.
+The cluster is DEGRADED while that file exists.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ from neumann.storage.wal.segment_file import intact_frames
 
 _OWNER = f"{names.CLAIM}/{names.CLAIM_OWNER}"
 _USED = f"{names.CLAIM}/{names.CLAIM_USED}"
+_WIPED = f"{names.CLAIM}/{names.CLAIM_WIPED}"
 _TRACES_OF_BACKUPS = (names.SNAPSHOTS, names.TABLES, "records/backup")
 """The folders that show a backup. One that an operator takes or copies does not create `used`."""
 
@@ -93,6 +97,23 @@ def is_complete(backend: Backend) -> bool:
 def is_used(backend: Backend) -> bool:
     """Return whether the repository is recorded as having had log."""
     return backend.exists(_USED)
+
+
+def record_wipe(backend: Backend) -> None:
+    """Record that the repository has lost its earlier log."""
+    with contextlib.suppress(FileExistsError):
+        backend.create(_WIPED, b"This repository has lost its earlier files.\n")
+
+
+def is_wiped(backend: Backend) -> bool:
+    """Return whether such a loss is recorded, and no operator has accepted it yet."""
+    return backend.exists(_WIPED)
+
+
+def accept_wipe(backend: Backend) -> None:
+    """Delete the record of such a loss. Without one, this needs no permission to delete."""
+    if is_wiped(backend):
+        backend.remove(_WIPED)
 
 
 def unused_history(files: Files, repo: str) -> History | None:

@@ -31,6 +31,8 @@ class ArchiveLag:
     Attributes:
         break_index: The index of the last BREAK entry, which declares a gap in the archive or its end, or 0.
         break_term: The term of that entry.
+        noted_break_index: The `break_index` that raft/gap has, or 0.
+        restorable_index: The newest state that this node, as the leader, has learned to be restorable.
         last_write_index: The last client entry, unless it was archived and in a snapshot before this start.
         archived_time_ns: The timestamp of the last archived frame, as far as it is known.
     """
@@ -38,6 +40,8 @@ class ArchiveLag:
     def __init__(self) -> None:
         self.break_index = 0
         self.break_term = 0
+        self.noted_break_index = 0
+        self.restorable_index = 0
         self.last_write_index = 0
         self.archived_time_ns = 0
 
@@ -72,6 +76,15 @@ class ArchiveLag:
             if len(self._entries_at) >= _LAG_SAMPLES_MAX:
                 self._entries_at = deque(islice(self._entries_at, 0, None, 2))
             self._entries_at.append((header.last_index, self._entries))
+
+    def recall_break(self, index: int) -> None:
+        """Record that raft/gap has this index, or with 0 that there is no such note."""
+        self.noted_break_index = index
+        self.break_index = max(self.break_index, index)
+
+    def note_restorable(self, index: int) -> None:
+        """Record that the state at this index can be restored, which closes any earlier gap."""
+        self.restorable_index = max(self.restorable_index, index)
 
     def _halve_samples(self) -> None:
         """Merge each two neighbours into one."""

@@ -25,11 +25,11 @@ from neumann.format.status import (
 )
 from neumann.format.times import time_text
 from neumann.node.replica.replica import Replica
-from neumann.node.status.archive_gap import gap_notes, is_gap_critical
+from neumann.node.status.archive_gap import is_gap_critical
 from neumann.node.status.backup_setup_note import backup_setup_notes
 from neumann.node.status.members import heard_lately, voters_configured
 from neumann.node.status.peers_note import peers_notes
-from neumann.node.status.verdict import archive_problem, protection_status, verdict
+from neumann.node.status.verdict import archive_problem, protection_status, repository_check, verdict
 
 if TYPE_CHECKING:
     from neumann.format.admin_replies import ClusterInfoReply, SnapshotJson
@@ -134,7 +134,6 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> Status
     raft = replica.raft
     state = replica.state
     notes = _leader_notes(replica) if replica.leads else []
-    notes += gap_notes(replica)
 
     return {
         **as_reply(verdict(replica, archiver, protection)),
@@ -167,7 +166,10 @@ def cluster_status(replica: Replica, archiver: Archiver | None = None) -> Status
 
 def _leader_notes(replica: Replica) -> list[Problem]:
     heard = heard_lately(replica)
-    return replica.full_merges.notes() + peers_notes(replica, heard) + backup_setup_notes(replica, heard)
+    notes = replica.full_merges.notes() + peers_notes(replica, heard) + backup_setup_notes(replica, heard)
+    if (check := repository_check(replica)) is not None and check.note is not None:
+        notes.append(check.note)
+    return notes
 
 
 def _published_snapshot(replica: Replica) -> PublishedJson | None:
@@ -226,6 +228,14 @@ def archive_status(replica: Replica, archiver: Archiver, protection: ProtectionS
     }
     if protection is not None:
         _add_protection_fields(body, replica, protection, trouble)
+    elif (check := repository_check(replica)) is not None:
+        finding = check.problem or check.note
+        body["repo"] = {
+            "place": check.location,
+            "windows": check.windows,
+            "is_good": None if check.note else not check.problem,
+            "error": finding.cause if finding else "",
+        }
     return body
 
 
@@ -262,4 +272,7 @@ def recoverable_until_ns(replica: Replica, protection: ProtectionStatus | None) 
 
 def is_archive_broken(replica: Replica, protection: ProtectionStatus | None) -> bool:
     """Return whether the archive counts as broken. With `protect`, its status decides."""
-    return protection.broken if protection is not None else is_gap_critical(replica)
+    if protection is not None:
+        return protection.broken
+    check = repository_check(replica)
+    return is_gap_critical(replica) or (check is not None and check.problem is not None)

@@ -113,7 +113,7 @@ def fake_aws(real, program_dir):
             exec cp "${{3#s3://}}" "${{4#s3://}}"
         """)
         (program_dir / "aws").chmod(0o755)
-        real.settings = Settings(f"KEY=secret {program_dir}/aws s3 cp %p s3://archive/%f", 20.0)
+        real.settings = Settings(f'KEY=secret "{program_dir}/aws" s3 cp %p s3://archive/%f', 20.0)
 
     return install
 

@@ -153,6 +153,8 @@ def failing_archive(site: Site) -> Iterator[State]:
     site.must("n1", "put t unarchived 1")
     site.attempt("n1", "archive-flush --timeout 1")
     site.wait_verdict("n1", "DEGRADED")
+    if site.archiving == "command":
+        _wait_for_problem_of_repository(site)
     yield State(
         "unmounted",
         "n1",
@@ -160,7 +162,7 @@ def failing_archive(site: Site) -> Iterator[State]:
         repository="unusable",
         has_unarchived_write=True,
         is_last=True,
-        alerts=_alerts_of_failed_uploads(site),
+        alerts=f"{_alerts_of_failed_uploads(site)} ArchiveBroken",
     )
 
 
@@ -305,12 +307,6 @@ def archive_gap(site: Site) -> Iterator[State]:
 
     site.reconfigure({})
     site.write_mark("n1", "mark-after-the-gap")
-    yield State("no backup follows", "n1", "DEGRADED", alerts="ArchiveBroken Degraded", checks_tools=False)
-
-
-def failed_backup(site: Site) -> Iterator[State]:
-    """The backup after a gap gets its snapshot from the leader, but cannot store it."""
-    yield from archive_gap(site)
     site.write_mark("n1", "mark-of-a-later-segment")
 
     # These nodes still had their log when archiving resumed, and filled the gap. Busier ones would have
@@ -318,6 +314,13 @@ def failed_backup(site: Site) -> Iterator[State]:
     for segment in site.repo.glob("wal/*.wal"):
         if b"unarchived" in segment.read_bytes():
             segment.unlink()
+    _wait_for_problem_of_repository(site)
+    yield _open_gap("no backup follows")
+
+
+def failed_backup(site: Site) -> Iterator[State]:
+    """The backup after a gap gets its snapshot from the leader, but cannot store it."""
+    yield from archive_gap(site)
 
     # A file in place of the directory makes the backup fail.
     snapshots = site.repo / "snapshots"
@@ -328,15 +331,20 @@ def failed_backup(site: Site) -> Iterator[State]:
     moved.rename(snapshots)
 
     assert site.attempt(STOPPED, "drill").code == ArchiveGap.exit_code
-    yield _after_gap("the backup has failed")
+    yield _open_gap("the backup has failed")
 
 
-def _after_gap(name: str) -> State:
-    """Return the state after a backup that follows a gap.
+def _open_gap(name: str) -> State:
+    return State(name, "n1", "DEGRADED", alerts="ArchiveBroken Degraded", checks_tools=False)
 
-    The nodes cannot tell a good backup from a failed one, so both raise the warning.
-    """
-    return State(name, "n1", "SAFE", alerts="ArchiveHadGap", minutes=35, checks_tools=False)
+
+def _wait_for_problem_of_repository(site: Site) -> None:
+    """Wait until a leader with an archive_command has checked [backup] repo, and has found it lacking."""
+    wait_until(
+        lambda: any(problem["step"] == "repository" for problem in site["n1"].status()["problems"]),
+        "the leader has checked the repository",
+        every_s=0.5,
+    )
 
 
 def overdue_copy(site: Site) -> Iterator[State]:
@@ -407,16 +415,12 @@ class Incident(NamedTuple):
     archiving: Archiving
 
     @property
-    def has_gap(self) -> bool:
-        return self.states in (archive_gap, failed_backup)
-
-    @property
     def needs_one_leader(self) -> bool:
         """Whether elections must be avoided.
 
-        A new leader does not know of the backup that has followed a gap, so the alert would return.
+        A new leader reports a closed gap again until it has checked the repository.
         """
-        return self.has_gap
+        return self.states in (archive_gap, failed_backup)
 
     def from_start_to_end(self, site: Site) -> Iterator[State]:
         """Yield the healthy state, then the incident's states, and then the state after its remedy."""
@@ -434,8 +438,7 @@ class Incident(NamedTuple):
             every_s=1,
         )
 
-        name = "after the remedy"
-        yield _after_gap(name) if self.has_gap else State(name, node_id, "SAFE", alerts=usual_alerts)
+        yield State("after the remedy", node_id, "SAFE", alerts=usual_alerts)
 
 
 # The incidents by a name such as lost-quorum-protect, whose last word says how the cluster archives its log

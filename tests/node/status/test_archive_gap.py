@@ -54,12 +54,12 @@ async def test_only_the_leader_of_a_gap_reports_it_after_the_log_has_dropped_it(
     async with asyncio.timeout(TIMEOUT_S):
         while any(node.replica.wal.base.index <= gap_index for node in nodes):
             await leader.write(put("later"))
-            leader.replica.duties.propose_marker(snapshot=True, seal=True)  # No backup has requested it.
+            leader.replica.duties.propose_marker(snapshot=True, seal=True)
             await leader.archive_flush(TIMEOUT_S)
     assert reports_broken(nodes) == [1, 0, 0]
 
     # After a change of leader, no node does.
-    await leader.snapshot()
+    await leader.admin.run("backup_done", id=(await leader.snapshot())["id"])
     await leader.leader_transfer(successor.config.node.id)
     await until(lambda: leads(successor), "the successor leads")
     assert reports_broken(nodes) == [0, 0, 0]

@@ -60,8 +60,6 @@ class Snapshots:
         published: The newest one with a directory in snapshots/, where backups and peers can fetch it.
         finished_manifest: The newest one that has passed all steps.
         newest: The index and digest of `finished_manifest`.
-        requested_index: The index of the newest snapshot that a client, such as a backup, got from this
-            replica as the leader.
     """
 
     def __init__(
@@ -78,7 +76,6 @@ class Snapshots:
         self.published = published
         self.published_ns = 0
         """When the last successful publication began, on the monotonic clock."""
-        self.requested_index = 0
         self.restore_points: list[tuple[str, int, int]] = []
         """(name, index, log time) of the named markers that this replica has applied."""
 
@@ -131,10 +128,6 @@ class Snapshots:
     def is_busy(self) -> bool:
         """Whether a snapshot or a merge is running."""
         return self.checkpointer.is_busy or self.in_progress
-
-    def record_requested(self, index: int) -> None:
-        """Record that a client, such as a backup, has got the snapshot at `index`."""
-        self.requested_index = max(self.requested_index, index)
 
     # --- Taking a snapshot -----------------------------------------------------------------------
 

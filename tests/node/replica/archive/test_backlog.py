@@ -361,11 +361,10 @@ async def test_segments_that_no_voter_has_become_a_break_and_a_snapshot(tmp_path
         assert node.gauges()["archive_broken"] == 1
         assert not status["notes"]
 
-        # A requested snapshot reduces that to a note.
-        await node.snapshot()  # Each base backup requests one, even if it then fails.
-        [note] = (await node.status())["notes"]
-        assert note["step"] == "archive"
-        assert "neumann-admin drill" in note["remedy"]
+        # Each base backup requests a snapshot, even if it then fails. Only its end closes the gap.
+        snapshot = await node.snapshot()
+        assert (await node.status())["verdict"] == "DEGRADED"
+        await node.admin.run("backup_done", id=snapshot["id"])
         assert (await node.status())["verdict"] == "SAFE"
         assert node.gauges()["archive_broken"] == 0
 

@@ -1,0 +1,180 @@
+"""Checks `[backup] repo` on a leader that archives with an archive_command.
+
+That leader knows only the command's exit status. So it regularly has a helper process work out whether a
+restore from the repository alone would reach what the log records as archived. The check writes nothing.
+
+A repository that cannot restore this makes the cluster DEGRADED. One that the leader cannot read gives only a
+note, because the command may have credentials that the node lacks.
+
+With or without a repository, the watch also keeps the note of an open gap up to date (replica/gap_note.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+from typing import NamedTuple
+
+from neumann.errors import ArchiveGap, Corrupt, NeumannError, NotFound, Unavailable, WrongHistory
+from neumann.format.helper_messages import CheckArchiveRequest, CheckArchiveResult
+from neumann.format.status import REPOSITORY_STEP, Problem
+from neumann.node.node import Node
+from neumann.node.protection import helper_jobs
+from neumann.node.protection.monitor import wait_for
+from neumann.node.replica import gap_note
+from neumann.node.replica.archive.protector import RepositoryCheck
+from neumann.node.replica.replica import Replica
+from neumann.node.status.archive_gap import open_gap_index
+from neumann.remedy import admin_command
+
+_INTERVAL_S = 300.0
+_INTERVAL_AFTER_FAILURE_S = 30.0
+_FRESH_S = 5.0
+"""A status request starts no check if the last one is this recent, and has found no problem."""
+_PAUSE_FACTOR = 10
+"""The pause after a check is at least this many times its duration, unless a problem is to be confirmed."""
+_REFRESH_S = 2.5
+_TIMEOUT_S = 600.0
+_POLL_S = 1.0
+
+
+class _Subject(NamedTuple):
+    """What a check is valid for. A reload, an election or a rejoin discards its result."""
+
+    replica: Replica
+    term: int
+    command: str
+    location: str
+    key_file: str
+
+
+class RepositoryWatch:
+    """Runs the checks of one node. Its state belongs to the node's event loop."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._subject: _Subject | None = None
+        self._result: RepositoryCheck | None = None
+        self._started_s = 0.0
+        """When the check of `_result` began, on the loop's clock."""
+        self._ended_s = 0.0
+        self._requested_s = 0.0
+        """When a status request last asked for a new check."""
+        self._wanted = asyncio.Event()
+
+    def result(self) -> RepositoryCheck | None:
+        """Return the last result, or None if there is none for the current term and settings."""
+        return self._result if self._subject == self._current_subject() else None
+
+    async def run(self) -> None:
+        """Check until cancelled."""
+        while True:
+            if (subject := self._current_subject()) is not None and self._is_due():
+                started_s = self._now_s
+                self._result = await self._check(subject)
+                self._subject = subject
+                self._started_s = started_s
+                self._ended_s = self._now_s
+                subject.replica.waiters.notify()
+            await self._update_gap_note()
+            await wait_for(self._wanted, _POLL_S)
+
+    async def refresh(self) -> None:
+        """Start a check for a status request, unless the last one is recent.
+
+        Only after a problem does this wait, and briefly, so that the status shows a repair at once. Otherwise
+        every request would have to wait for a helper process.
+        """
+        subject = self._current_subject()
+        if subject is None or (result := self.result()) is None:
+            return
+        if result.problem is None and not self._has_paused(_FRESH_S):
+            return
+
+        self._requested_s = requested_s = self._now_s
+        self._wanted.set()
+        if result.problem is not None:
+            await subject.replica.wait_until(lambda: self._started_s >= requested_s, _REFRESH_S)
+
+    @property
+    def _now_s(self) -> float:
+        return asyncio.get_running_loop().time()
+
+    def _current_subject(self) -> _Subject | None:
+        """Return what to check, or None unless this node leads, and its command has archived some log."""
+        config = self._node.config
+        replica = self._node.replica
+        if not (config.wal.archive_command and config.backup.repo) or replica is None or not replica.leads:
+            return None
+
+        archiving = replica.state.archiving
+        if not archiving.on or archiving.through <= replica.manifest.history.base.index:
+            return None
+        return _Subject(
+            replica,
+            replica.raft.term,
+            config.wal.archive_command,
+            config.backup.repo,
+            config.backup.encryption_key_file,
+        )
+
+    async def _update_gap_note(self) -> None:
+        """Write or delete the note. A follower writes none, because it would never learn of the backup."""
+        replica = self._node.replica
+        if replica is None or not replica.leads or not replica.config.wal.archive_command:
+            return
+
+        lag = replica.applier.lag
+        if (index := open_gap_index(replica)) != lag.noted_break_index:
+            write = partial(gap_note.write, replica.env.disk, replica.paths, replica.manifest, index)
+            with contextlib.suppress(NeumannError, OSError):  # The next poll tries again.
+                await replica.io_threads.io.run(write)
+                lag.recall_break(index)
+
+    def _is_due(self) -> bool:
+        if (result := self.result()) is None or self._requested_s > self._started_s:
+            return True
+        return self._has_paused(_INTERVAL_AFTER_FAILURE_S if result.problem else _INTERVAL_S)
+
+    def _has_paused(self, least_s: float) -> bool:
+        """Return whether the last check ended `least_s` ago, or longer if it was slow."""
+        duration_s = self._ended_s - self._started_s
+        return self._now_s - self._ended_s >= max(least_s, _PAUSE_FACTOR * duration_s)
+
+    async def _check(self, subject: _Subject) -> RepositoryCheck:
+        """Check the repository once. If it can restore a state after a gap, that closes the gap."""
+        location = subject.location
+        try:
+            windows = (await self._run_job(subject))["windows"]
+        except (ArchiveGap, Corrupt, NotFound, WrongHistory) as error:
+            remedy = error.remedy or f"run {admin_command('wal-verify')}"
+            return RepositoryCheck(location, problem=Problem(REPOSITORY_STEP, error.message, remedy))
+        except NeumannError as error:
+            cause = f"the leader cannot read {location}, so no metric shows what it lacks: {error.message}"
+            note = Problem(REPOSITORY_STEP, cause, error.remedy or "let the service's user read it")
+            # An outage does not end a problem that is known.
+            earlier = self.result()
+            return RepositoryCheck(location, problem=earlier.problem if earlier else None, note=note)
+
+        subject.replica.applier.lag.note_restorable(windows[-1]["last_index"])
+        return RepositoryCheck(location, windows)
+
+    async def _run_job(self, subject: _Subject) -> CheckArchiveResult:
+        replica = subject.replica
+        through = replica.state.archiving.through
+        end = replica.wal.end_at(through)
+        request: CheckArchiveRequest = {
+            **helper_jobs.repository_request(self._node.config, subject.location),
+            "cluster_id": replica.identity.cluster_id,
+            "timeline": str(replica.identity.timeline),
+            "through": through,
+            "chain": end.chain if end is not None else None,
+        }
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                return await helper_jobs.submit(self._node.env, helper_jobs.CHECK_ARCHIVE, request)
+        except TimeoutError:
+            raise Unavailable(
+                f"the check has not ended after {_TIMEOUT_S:g} s", remedy="check the mount or the network"
+            ) from None

@@ -1,0 +1,67 @@
+"""Remembers on each node that its timeline has used the bucket of `[backup] protect`.
+
+An empty bucket is either new, as after a change of `protect`, or was wiped, and it cannot show which. So a
+node that has seen its timeline's history file there notes that in raft/archived (archive/sent_files.py).
+Followers do so too, because the first node to find the bucket empty may never have led before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from functools import partial
+
+from neumann.backends.location import normalize
+from neumann.backup.archive.log_keys import key_of
+from neumann.backup.files.access import backends_of
+from neumann.config import BackupConfig
+from neumann.env.interfaces import Env
+from neumann.errors import NeumannError
+from neumann.format import names
+from neumann.node.node import Node
+from neumann.node.protection import helper_jobs
+from neumann.node.protection.hedging import Calls
+from neumann.node.replica.replica import Replica
+
+_INTERVAL_S = 60.0
+_PATIENCE_S = 3600.0
+
+
+def is_noted(replica: Replica, location: str) -> bool:
+    """Return whether this node has noted that its timeline uses the repository at `location`."""
+    return replica.archiving.archiver.may_have_archived(_history_name(replica), location)
+
+
+def note(replica: Replica, location: str) -> None:
+    """Note that the repository at `location` has the history file of this node's timeline."""
+    replica.archiving.archiver.note(_history_name(replica), location)
+
+
+async def note_as_follower(node: Node, calls: Calls) -> None:
+    """Look for the history file in each bucket that is not noted yet, once a minute, until cancelled."""
+    while True:
+        await asyncio.sleep(_INTERVAL_S)
+        replica = node.replica
+        settings = node.config.backup
+        if replica is None or replica.leads or not settings.protect:
+            continue
+
+        # A follower needs no access to the bucket, and reports a lack of it at its start.
+        with contextlib.suppress(NeumannError):
+            location = normalize(settings.protect)
+            if is_noted(replica, location):
+                continue
+            look = partial(_bucket_has, node.env, settings, location, _history_name(replica))
+            if await calls.run(look, _PATIENCE_S) and node.replica is replica:
+                note(replica, location)
+
+
+def _bucket_has(env: Env, settings: BackupConfig, location: str, name: str) -> bool:
+    """Return whether the repository is a bucket that has this file in wal/. This blocks."""
+    if backends_of(env).backend(location).capabilities.directories:
+        return False
+    return helper_jobs.open_backend(env, settings, location).exists(key_of(name))
+
+
+def _history_name(replica: Replica) -> str:
+    return names.history_name(replica.identity.timeline)

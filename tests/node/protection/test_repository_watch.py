@@ -1,0 +1,174 @@
+"""A leader with an archive_command checks `[backup] repo`, and reports a gap until a backup has closed it.
+
+`@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory. The
+node's archive_command copies into that repository.
+"""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from neumann.backup import upload
+from neumann.env.files import read_file
+from neumann.env.interfaces import CommandEnd
+from neumann.errors import BadInput
+from neumann.format import names
+from neumann.node.protection.helper_jobs import _Folder
+from tests.campaigns.protection.world import Host
+from tests.node.protection.simulated import simulated
+
+pytestmark = pytest.mark.integration
+
+COMMAND = "ship %p %f"
+INTERVAL_S = 310
+"""Within this time, the leader checks the repository without being asked."""
+
+
+class ShippingHost(Host):
+    """A host on which COMMAND copies a file to wal/ in the repository."""
+
+    def env(self, process):
+        async def ship(command, directory, timeout_s):
+            _, path, name = command.split()
+            self.world.storage.objects[f"{names.WAL}/{name}"] = read_file(self.disk, path)
+            return CommandEnd("ok", 0, "")
+
+        return replace(super().env(process), run_command=ship)
+
+
+async def start(cluster, *, has_repo=True):
+    """Start a single node that archives with COMMAND and keeps little log. Return its host."""
+    world = cluster.world
+    [host] = cluster.create_hosts(retain_entries=0, protect="", repo=world.location if has_repo else "")
+    host = ShippingHost(world, world.network, host.config)
+    host.config = replace(host.config, wal=replace(host.config.wal, archive_command=COMMAND))
+    world.hosts = [host]
+
+    await host.boot()
+    await asyncio.sleep(5)
+    await cluster.segments(2)
+    return host
+
+
+def set_command(host, command):
+    host.config = replace(host.config, wal=replace(host.config.wal, archive_command=command))
+    host.process.run(host.node.take_config, host.config)
+
+
+async def drop_log(cluster, host):
+    """Write and take snapshots until the node's log has dropped its present entries."""
+    last_index = host.node.replica.raft.last.index
+    while host.node.replica.wal.base.index <= last_index:
+        await cluster.world.write()
+        await cluster.call("snapshot")
+        await asyncio.sleep(5)
+
+
+async def make_gap(cluster, host):
+    """Switch archiving off, lose some log, and switch it on again."""
+    set_command(host, "")
+    await cluster.call("archive_stop", "an outage")
+    await drop_log(cluster, host)
+    set_command(host, COMMAND)
+    await asyncio.sleep(5)
+    await cluster.segments(1)
+
+
+async def copy_snapshot(cluster, host):
+    """Copy a new snapshot to the repository without telling the leader, as `rsync` does."""
+    snapshot = await cluster.call("snapshot")
+
+    def files(snapshot_id):
+        return _Folder(host.disk, f"{host.paths.snapshots}/{snapshot_id}")
+
+    folder = files(snapshot["id"])
+    source = upload.Source(read_file(folder, names.MANIFEST), folder, files)
+    upload.create(cluster.repository(), source, cluster.world.clock.wall_ns(), None)
+
+
+async def problem_steps(cluster):
+    return [problem.step for problem in (await cluster.request_status()).problems]
+
+
+def safe_and_broken(host):
+    """Return two gauges. Unlike a status request, reading them causes no check."""
+    gauges = host.process.run(host.node.gauges)
+    return gauges["cluster_safe"], gauges["archive_broken"]
+
+
+@simulated
+async def test_the_metrics_report_a_repository_that_lacks_archived_log(cluster):
+    """Bug: only the command `status` read the repository, so no alert fired."""
+    host = await start(cluster)
+    objects = cluster.world.storage.objects
+    assert safe_and_broken(host) == (1, 0)
+
+    key = cluster.keys(".wal")[0]
+    segment = objects.pop(key)
+    await asyncio.sleep(INTERVAL_S)
+    assert safe_and_broken(host) == (0, 1)
+
+    # An outage does not end the report, but the next status after a repair does.
+    cluster.world.storage.is_down = True
+    await asyncio.sleep(INTERVAL_S)
+    assert await problem_steps(cluster) == ["repository"]
+    cluster.world.storage.is_down = False
+    objects[key] = segment
+    assert await problem_steps(cluster) == []
+
+
+@simulated
+async def test_a_repository_that_the_leader_cannot_read_is_a_note(cluster):
+    await start(cluster)
+
+    cluster.world.storage.denied = {"get", "list"}
+    await asyncio.sleep(INTERVAL_S)
+
+    status = await cluster.request_status()
+    assert status.verdict == "SAFE"
+    assert [note.step for note in status.notes] == ["repository"]
+    assert status["archive"]["repo"]["is_good"] is None
+
+
+@simulated
+async def test_a_base_in_the_repository_closes_a_gap(cluster):
+    host = await start(cluster)
+    await make_gap(cluster, host)
+    await cluster.call("snapshot")
+    await asyncio.sleep(INTERVAL_S)
+    assert await problem_steps(cluster) == ["archive", "repository"]
+
+    await copy_snapshot(cluster, host)
+    await asyncio.sleep(INTERVAL_S)
+
+    assert safe_and_broken(host) == (1, 0)
+
+
+@simulated
+async def test_without_a_repository_only_a_finished_backup_closes_a_gap(cluster):
+    """Bug: a snapshot request ended the report, and so did a restart once the log had dropped the gap."""
+    host = await start(cluster, has_repo=False)
+    earlier = await cluster.call("snapshot")
+    await make_gap(cluster, host)
+
+    async def report_backup(snapshot_id):
+        await host.process.call(host.node.admin.run("backup_done", id=snapshot_id))
+
+    async def restart():
+        await drop_log(cluster, host)
+        await cluster.restart()
+        await asyncio.sleep(5)
+
+    # Neither a snapshot, nor a restart, nor a backup from before the gap closes it.
+    await restart()
+    await report_backup(earlier["id"])
+    with pytest.raises(BadInput):
+        await report_backup("999999999-1")
+    assert await problem_steps(cluster) == ["archive"]
+    assert "neumann-admin backup" in (await cluster.request_status()).remedy
+
+    await report_backup((await cluster.call("snapshot"))["id"])
+    assert await problem_steps(cluster) == []
+    await restart()
+    assert await problem_steps(cluster) == []

@@ -1,0 +1,31 @@
+"""The status reports a log whose time is ahead of the clock.
+
+`@simulated` runs a test in virtual time on a protected `cluster` (tests/node/protection/simulated.py).
+"""
+
+import asyncio
+
+import pytest
+
+from tests.campaigns.protection.world import DAY_S
+from tests.node.protection.simulated import simulated
+
+pytestmark = pytest.mark.integration
+
+
+@simulated
+async def test_a_corrected_clock_degrades_the_cluster_until_it_has_caught_up(cluster):
+    """Bug: the status was SAFE, although no restore to a time after the correction was possible."""
+    clock = cluster.world.clock
+    clock.skew_ns += DAY_S * 10**9
+    await cluster.start()
+
+    clock.skew_ns -= DAY_S * 10**9
+    await asyncio.sleep(60)
+    status = await cluster.request_status()
+    assert [problem.step for problem in status.problems] == ["clock"]
+    assert "--until-index" in status.remedy
+    assert status.protection.ok
+
+    cluster.suspend(days=1)
+    await cluster.until_safe()
