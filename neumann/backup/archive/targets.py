@@ -143,6 +143,11 @@ def parse_time(text: str, now_ns: int = 0) -> int:
     text = text.strip()
     if now_ns and (ago := _AGO.fullmatch(text)) is not None:
         count, unit = ago.groups()
+        if unit == "M":
+            raise BadInput(
+                f"ambiguous time {text!r}: M may mean months or minutes",
+                remedy=f"write '{count} min ago', or count in days or weeks",
+            )
         return max(0, now_ns - int(count) * _UNIT_S[unit[0].lower()] * NS_PER_S)
     if (epoch := _EPOCH.fullmatch(text)) is not None:
         seconds, fraction = epoch.groups()

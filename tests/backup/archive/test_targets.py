@@ -135,3 +135,13 @@ def test_exactly_one_target() -> None:
             parse_target(**invalid)  # type: ignore[arg-type]
     with pytest.raises(BadInput):
         parse_target(until_index=-1)
+
+
+def test_a_capital_m_is_not_a_minute() -> None:
+    """Bug: '1 M ago', meant as a month, selected the state of a minute ago."""
+    now_ns = 10**18
+    with pytest.raises(BadInput):
+        parse_time("1 M ago", now_ns)
+
+    for minute in ("1 m ago", "1 Min ago", "1 MINUTE AGO"):
+        assert parse_time(minute, now_ns) == now_ns - 60 * 10**9
