@@ -190,6 +190,7 @@ def completion(call: Call, shell: str) -> None:
 def run() -> None:
     """Run the command line and exit."""
     output.keep_standard_streams()
+    output.complete_partial_writes()
     try:
         sys.exit(group.main(prog_name=PROGRAM, standalone_mode=False) or 0)
     except NeumannError as error:

@@ -94,11 +94,14 @@ def prepare_for_rows() -> None:
     # import and revert expect UTF-8, whatever the locale.
     sys.stdout.reconfigure(encoding="utf-8")
 
+
+def complete_partial_writes() -> None:
+    """Make an unbuffered standard output write all that it is given, or raise."""
     # With PYTHONUNBUFFERED, Python silently drops the rest of a partial write. A buffer would cure that too,
     # but its flush at the exit would wait for a stalled reader, even after SIGTERM.
-    if isinstance(sys.stdout.buffer, io.FileIO):
+    if isinstance(sys.stdout, io.TextIOWrapper) and isinstance(sys.stdout.buffer, io.FileIO):
         file = _CompleteWrites(sys.stdout.fileno(), "w", closefd=False)
-        sys.stdout = io.TextIOWrapper(file, encoding="utf-8", write_through=True)
+        sys.stdout = io.TextIOWrapper(file, sys.stdout.encoding, sys.stdout.errors, write_through=True)
 
 
 class _CompleteWrites(io.FileIO):

@@ -110,6 +110,18 @@ def test_an_unbuffered_export_never_loses_rows_silently(export_to_a_small_pipe):
     assert code == 1 or json.loads(output)["value"] == LARGE_VALUE
 
 
+def test_no_unbuffered_command_is_cut_short_silently(server, online):
+    """Bug: with PYTHONUNBUFFERED, `get` printed only what a non-blocking pipe took, and exited with 0."""
+    assert online("put", "large", "a", json.dumps(LARGE_VALUE)).code == 0
+    environ = {**os.environ, **server.environ, "PYTHONUNBUFFERED": "1"}
+    reader, writer = os.pipe2(os.O_NONBLOCK)
+    fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 4096)
+
+    with open(reader, "rb"), open(writer, "wb"):  # Nobody reads the pipe.
+        words = [BIN / "neumann-admin", "get", "large", "a"]
+        assert subprocess.run(words, env=environ, stdout=writer, check=False).returncode == 1
+
+
 def test_cluster_info_takes_a_dash_for_standard_output(online, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
