@@ -21,6 +21,14 @@ from neumann.storage.query.statement import Params
 T = TypeVar("T")
 
 
+class _NoPrefix(str):
+    """An empty string that no caller passes by accident."""
+
+
+NO_PREFIX: str = _NoPrefix()
+"""The default of a `prefix` that is checked by `selecting_prefix`."""
+
+
 def text(name: str, value: object) -> str:
     """Return the argument as a plain `str`. For a subclass, such as an enum member, that is its value."""
     if not isinstance(value, str):
@@ -33,6 +41,17 @@ def text(name: str, value: object) -> str:
 
     # `str(value)` would call the subclass's own `__str__`, which may return an enum member's name.
     return value if type(value) is str else str.__str__(value)
+
+
+def selecting_prefix(value: object) -> str:
+    """Return the `prefix` that selects rows to delete or revert, or "" for NO_PREFIX.
+
+    An empty string is refused, and so is None, because either usually comes from an unset variable.
+    """
+    prefix = text("prefix", value)
+    if not prefix and value is not NO_PREFIX:
+        raise BadInput("prefix is empty", remedy="to select every row, leave it out")
+    return prefix
 
 
 def count(name: str, value: object) -> int | None:

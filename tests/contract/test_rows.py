@@ -243,6 +243,7 @@ class Table(str, enum.Enum):  # noqa: UP042 - this kind formats as "Table.T"
         pytest.param(lambda db: list(db.scan("t", start=1)), id="scan: start is a number"),
         pytest.param(lambda db: list(db.scan("t", limit="1")), id="scan: limit is text"),
         pytest.param(lambda db: db.delete_all("t", prefix=None), id="delete_all: prefix is None"),
+        pytest.param(lambda db: db.delete_all("t", prefix=""), id="delete_all: prefix is empty"),
         pytest.param(lambda db: db.query(None), id="query: None"),
         pytest.param(lambda db: db.query("SELECT ?", "a"), id="query: parameters are text"),
         pytest.param(lambda db: db.query("SELECT ?", [object()]), id="query: parameter of another type"),

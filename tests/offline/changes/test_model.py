@@ -16,6 +16,7 @@ import pytest
 
 import neumann.sync
 from neumann.backup.replay import replay
+from neumann.client.arguments import NO_PREFIX
 from neumann.client.undo.revert import Revert
 from neumann.errors import BadInput, ConditionFailed
 from neumann.offline.changes import adjacent, compare
@@ -77,7 +78,7 @@ def test_diff(world, monkeypatch, group_rows):
                     (table, key, world.side(since, row), world.side(until, row), writes.count(row))
                 )
 
-        changes = world.repo.diff(since.bound, until.bound, tables, prefix)
+        changes = world.repo.diff(since.bound, until.bound, tables, prefix or NO_PREFIX)
         assert [(change.table, change.key, *sides(change), change.writes) for change in changes] == expected
 
 
