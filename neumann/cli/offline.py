@@ -18,10 +18,12 @@ from neumann.cli.options import ArchiveOptions, NodeOptions, TargetOptions
 from neumann.cli.running_cluster import running_timeline
 from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.env.disk import RealDisk
-from neumann.errors import BadInput
+from neumann.errors import BadInput, RefusedByState
+from neumann.format.names import Paths
 from neumann.format.times import time_text
 from neumann.offline.past import PastState, check_same_cluster, open_in_place, open_newest, open_snapshot
 from neumann.offline.tools.stopped_store import StoppedStore, read_stopped
+from neumann.remedy import shell_word
 from neumann.runtime import file_env
 
 
@@ -45,25 +47,36 @@ def open_state(
     if is_past:
         return _open_past(call, archive, target, data_dir or call.node_dir)
     if snapshot is not None:
-        return open_snapshot(RealDisk(), settings.absolute(snapshot))
+        return _open_snapshot(settings.absolute(snapshot))
     assert data_dir is not None
     return open_directory(data_dir)
 
 
 def open_directory(data_dir: str) -> PastState:
-    """Open all rows of a stopped store without peers, or else its newest snapshot, with a warning."""
+    """Open all rows of a stopped store without peers.
+
+    Raises NotFound if the directory holds no store, and RefusedByState if its files may lack some writes.
+    """
     root = settings.absolute(data_dir)
     store = read_stopped(RealDisk(), root)
     if isinstance(store, StoppedStore):
         return PastState(store.view, store.manifest, time.time_ns())  # rows age while the store is stopped
 
-    state = open_newest(RealDisk(), root)
-    taken = time_text(state.time_ns) if state.time_ns else "the beginning"
-    output.remark(
-        f"warning: only a snapshot of {root} can be read, because {store.reason}. "
-        f"It is at index {state.index:,} of {taken}; later writes are not included"
+    newest = open_newest(RealDisk(), root)
+    taken = time_text(newest.time_ns) if newest.time_ns else "the beginning"
+    raise RefusedByState(
+        f"the current rows cannot be read from the files in {root}, because {store.reason}",
+        remedy="name a running node with --admin URL, or open an embedded store with shared=True; "
+        f"for the snapshot at index {newest.index:,} of {taken}, which lacks all later writes, "
+        f"run export or query with --snapshot {shell_word(root)}",
     )
-    return state
+
+
+def _open_snapshot(directory: str) -> PastState:
+    """Open a published snapshot, or the newest snapshot of a data directory."""
+    disk, paths = RealDisk(), Paths(directory)
+    is_data_dir = disk.exists(paths.store) or disk.exists(paths.snapshots)
+    return open_newest(disk, directory) if is_data_dir else open_snapshot(disk, directory)
 
 
 def _open_past(call: Call, archive: ArchiveOptions, target: TargetOptions, data_dir: str | None) -> PastState:

@@ -25,6 +25,16 @@ key_json_option = click.option(
 )
 
 
+def _checked_prefix(_context: click.Context, _option: click.Parameter, prefix: str | None) -> str:
+    if prefix == "":  # It is usually an unset variable of a script.
+        raise BadInput("--prefix is empty", remedy="to select every row, leave it out")
+    return prefix or ""
+
+
+prefix_option = click.option("--prefix", callback=_checked_prefix, help="Only keys with this prefix.")
+"""--prefix for the commands that change rows or hand them on. Its value is "" only if it is not given."""
+
+
 class KeyArgument(click.Argument):
     """The argument KEY, which is required unless --key-json takes its place."""
 

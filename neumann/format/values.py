@@ -19,6 +19,7 @@ import binascii
 import json
 import math
 from collections import Counter
+from decimal import Decimal
 from typing import Any
 
 import msgpack
@@ -31,9 +32,18 @@ _TAGS = frozenset({_BYTES, _EXT, _MAP, _FLOAT, _PACKED})
 _LEVELS_MAX = 150
 """Deeper lists and maps are shown as `$msgpack`. Many readers of JSON take fewer levels than MessagePack."""
 
+_FLOAT_DIGITS = 17
+"""A program needs at most so many significant digits to print a float."""
+_FINE_FLOATS_MAX = 2.0**43
+"""Below this, neighbouring floats differ by less than a thousandth."""
+
 _JSON_SCALARS = frozenset({str, int, bool, type(None)})
 _TEXT = frozenset({str})
 _FLOATS = {"nan": math.nan, "inf": math.inf, "-inf": -math.inf}
+
+
+class InexactNumber(Exception):
+    """JSON text has a number that a float would round. The argument is that number as it is written."""
 
 
 def to_json(packed: bytes) -> Any:
@@ -71,10 +81,11 @@ def _are_equal(one: Any, other: Any) -> bool:
     return isinstance(one, bool) == isinstance(other, bool) and bool(one == other)
 
 
-def parse(data: bytes, items_max: int | None = None, remedy: str = "") -> Any:
-    """Parse JSON text, and refuse any that would lose information.
+def parse(data: bytes, items_max: int | None = None, remedy: str = "", *, exact: bool = False) -> Any:
+    """Parse JSON text strictly. A long decimal is rounded to a float, unless `exact` is set.
 
     Raises:
+        InexactNumber: With `exact`, a number has digits that a float cannot hold.
         BadInput: The text is not JSON, has a number beyond a float's range, or repeats a name in an object.
         TooLarge: It has more than `items_max` commas and opening brackets. The error carries `remedy`. They
             are counted before parsing, because two bytes of text can become an object of sixty.
@@ -83,7 +94,7 @@ def parse(data: bytes, items_max: int | None = None, remedy: str = "") -> Any:
         text = data.decode(json.detect_encoding(data), "surrogatepass")
         if items_max is not None and len(text) > items_max and _has_more_items(text, items_max):
             raise TooLarge(f"the body has more than {items_max} JSON items", remedy=remedy)
-        return _DECODER.decode(text)
+        return (_EXACT_DECODER if exact else _DECODER).decode(text)
     except RecursionError as error:
         raise BadInput("the body is nested too deeply") from error
     except ValueError as error:
@@ -116,6 +127,21 @@ def _parse_float(text: str) -> float:
     return number
 
 
+def _parse_exact_float(text: str) -> float:
+    """Parse a number like `_parse_float`, and raise InexactNumber unless the float keeps its digits."""
+    number = _parse_float(text)
+    digits = len(text.lower().partition("e")[0].replace(".", "").strip("-0"))
+
+    # Libraries disagree about the last of a float's 17 digits. That matters only where it may be a cent.
+    if digits <= _FLOAT_DIGITS and abs(number) < _FINE_FLOATS_MAX:
+        return number
+
+    # The text may be this very float, in its shortest form or with more digits.
+    if Decimal(text) not in (Decimal(repr(number)), Decimal(f"{number:.{digits - 1}e}")):
+        raise InexactNumber(text)
+    return number
+
+
 def _object_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     mapping = dict(pairs)
     if len(mapping) != len(pairs):
@@ -126,6 +152,11 @@ def _object_without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 _DECODER = json.JSONDecoder(
     parse_constant=_reject_constant, parse_float=_parse_float, object_pairs_hook=_object_without_duplicates
+)
+_EXACT_DECODER = json.JSONDecoder(
+    parse_constant=_reject_constant,
+    parse_float=_parse_exact_float,
+    object_pairs_hook=_object_without_duplicates,
 )
 
 

@@ -19,7 +19,15 @@ import neumann.sync
 from neumann.backends.keys import create_key_file
 from neumann.cli.call import Call
 from neumann.cli.row_keys import key_cell, key_of, key_text
-from neumann.errors import BadInput, ConditionFailed, Corrupt, NeumannError, NotFound, Unavailable
+from neumann.errors import (
+    BadInput,
+    ConditionFailed,
+    Corrupt,
+    NeumannError,
+    NotFound,
+    RefusedByState,
+    Unavailable,
+)
 from tests.support.cluster import Cluster
 
 pytestmark = pytest.mark.integration
@@ -76,13 +84,13 @@ def test_a_corrupt_log_or_a_wrong_directory_is_not_an_absent_row(admin, stopped)
     assert admin("tables", "--data-dir", stopped / "typo").code == Unavailable.exit_code
 
 
-def test_reading_only_a_snapshot_warns_despite_quiet(admin, stopped):
-    """While a process has the store open without sharing it, a command can read only its snapshot."""
+def test_an_old_snapshot_is_read_only_on_request(admin, stopped):
+    """Bug: beside a store that was open but not shared, commands showed its snapshot, and exited with 0."""
     with neumann.sync.open(stopped):
-        for words in (("get", "t", "kept"), ("export", "t"), ("query", "SELECT 1")):
-            ended = admin(*words, "--data-dir", stopped, "--quiet")
-            assert ended.code == 0
-            assert ended.err.startswith("warning")
+        for words in (("get", "t", "absent"), ("export", "t"), ("query", "SELECT 1"), ("tables",)):
+            assert admin(*words, "--data-dir", stopped)[:2] == (RefusedByState.exit_code, "")
+
+        assert admin("export", "t", "--prefix", "kept", "--snapshot", stopped).json["value"] == 2
 
 
 def test_a_member_with_peers_is_not_taken_for_a_whole_store(admin, tmp_path):
@@ -91,7 +99,7 @@ def test_a_member_with_peers_is_not_taken_for_a_whole_store(admin, tmp_path):
         cluster.wait_voters(3)
         directory = cluster.members[0].data
 
-    assert admin("query", "SELECT 1", "--data-dir", directory, "--quiet").err.startswith("warning")
+    assert admin("query", "SELECT 1", "--data-dir", directory, "--quiet").code == RefusedByState.exit_code
     with pytest.raises(NeumannError), neumann.sync.open(directory, wait_s=0):
         pass
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.errors import BadInput, NotFound, TooLarge
+from neumann.errors import BadInput, NotFound, RefusedByState, TooLarge
 from neumann.format import names
 from tests.support.cli import Admin, Server, run_admin
 
@@ -85,7 +85,7 @@ def test_refusals(online: Admin) -> None:
 def test_a_hidden_field_is_pointed_out(online, admin, cities):
     """The built-in column `time` hides a field of that name, which is then available as `_time`."""
     sql = "SELECT key FROM cities WHERE time = 'CET'"
-    for run, words in ((online, ()), (admin, ("--data-dir", cities.data))):
+    for run, words in ((online, ()), (admin, ("--snapshot", cities.data))):
         ended = run("query", sql, "--quiet", *words)
         assert ended.code == 0
         assert "_time" in ended.err
@@ -112,10 +112,10 @@ def test_mixed_types_are_pointed_out_once(admin, tmp_path, monkeypatch):
 
 
 def test_files_beside_a_running_server_hold_its_newest_snapshot(admin: Admin, cities: Server) -> None:
-    ended = admin("query", "SELECT COUNT(*) FROM cities", "--data-dir", cities.data)
-    assert ended.code == 0
-    assert ended.out == "COUNT(*)\n       2\n"
-    assert "later writes are not included" in ended.err
+    words = ("query", "SELECT COUNT(*) FROM cities")
+
+    assert admin(*words, "--data-dir", cities.data)[:2] == (RefusedByState.exit_code, "")
+    assert admin(*words, "--snapshot", cities.data)[:2] == (0, "COUNT(*)\n       2\n")
 
 
 def test_a_snapshot_in_any_directory(admin: Admin, cities: Server, tmp_path: Path) -> None:
@@ -131,11 +131,11 @@ def test_a_snapshot_in_any_directory(admin: Admin, cities: Server, tmp_path: Pat
     )
     assert ended.json == {"columns": ["name"], "rows": [["Berlin"]], "index": int(newest.name.split("-")[0])}
 
-    # --data-dir reads a directory that has nothing but those files.
+    # It also reads a data directory that has nothing but those files.
     only_copies = tmp_path / "restored"
     (only_copies / "raft").mkdir(parents=True)
     copy.rename(only_copies / "raft/snapshots")
-    counted = admin("query", "SELECT COUNT(*) FROM cities", "--data-dir", only_copies)
+    counted = admin("query", "SELECT COUNT(*) FROM cities", "--snapshot", only_copies)
     assert counted.out.split() == ["COUNT(*)", "2"]
 
 
@@ -143,7 +143,7 @@ def test_a_snapshot_in_any_directory(admin: Admin, cities: Server, tmp_path: Pat
 def test_time_is_bounded_on_files_too(admin: Admin, cities: Server) -> None:
     endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
 
-    ended = admin("query", endless, "--data-dir", cities.data, "--timeout", "0.1", "--format", "json")
+    ended = admin("query", endless, "--snapshot", cities.data, "--timeout", "0.1", "--format", "json")
 
     assert ended.code == TooLarge.exit_code
     assert ended.error["code"] == "too_large"

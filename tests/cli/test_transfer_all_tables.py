@@ -10,7 +10,6 @@ from contextlib import ExitStack
 import pytest
 
 import neumann.sync
-from neumann.errors import LockLost
 from neumann.format.command import EXPIRY_TABLE, LOCK_TABLE
 from neumann.format.job_rows import LEASES
 
@@ -28,7 +27,10 @@ def export_all(admin, directory, path):
 
 
 def test_lifetimes_survive_in_an_empty_store_and_in_the_same_one(admin, tmp_path):
-    """Bug: the exported expiry records replaced the new ones, so the rows became permanent."""
+    """Bug: the exported expiry records replaced the new ones, so the rows became permanent.
+
+    Bug: --overwrite rewrote a held lock and a running job, so their holders lost them.
+    """
     same = tmp_path / "same"
     empty = tmp_path / "empty"
     path = tmp_path / "all.jsonl"
@@ -61,10 +63,9 @@ def test_lifetimes_survive_in_an_empty_store_and_in_the_same_one(admin, tmp_path
             with store.queue("mail").take(wait_s=30) as waiting:
                 assert waiting.value == "waiting"
 
-        # The import has rewritten the lock and the lease, so their holders have lost them.
-        for holder in (lock, job):
-            with pytest.raises(LockLost):
-                holder.close()
+        # The holders still have the lock and the job. Otherwise these calls would raise LockLost.
+        lock.close()
+        job.close()
 
 
 def test_a_file_of_only_expiry_records_is_not_refused_as_empty(admin, tmp_path):

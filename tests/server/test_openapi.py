@@ -237,6 +237,7 @@ EXAMPLES: tuple[tuple[str, str, Any, int], ...] = (
     ("GET", "/admin/changes/progress", None, 200),
     ("POST", "/find/cities", {"order_by": "population", "cursor": None}, 200),
     ("POST", "/count/cities", {"where": {"population": 1}}, 200),
+    ("POST", "/export", {"tables": ["cities"], "prefix": "de/"}, 200),
     ("POST", "/query", {"sql": "SELECT key FROM cities", "rows_max": None, "params": []}, 200),
     ("PUT", "/kv/cities/bonn?expires_in=600", {"key": {"$bytes": "AA=="}, "population": 1}, 200),
     ("GET", "/kv/cities?limit=1", None, 200),

@@ -22,7 +22,7 @@ from tests.support.polling import until
 pytestmark = pytest.mark.integration
 
 READ_ROUTES = [route for route in routes_of(*HANDLERS) if route.role == "read"]
-REQUIRED_INPUTS = {"sql": "SELECT count(*) FROM t"}
+REQUIRED_INPUTS = {"sql": "SELECT count(*) FROM t", "tables": ["t"]}
 VARIANTS = [{}, {"stale": True}, {"watch": True}, {"where": {"field": 1}}, {"queue": "mail"}]
 """Inputs that select another code path. Each route is called with those that it declares."""
 

@@ -17,6 +17,7 @@ from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
 from neumann.cli.offline import open_state
 from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
+from neumann.cli.row_keys import prefix_option
 from neumann.cli.rows.node_rows import NodeRows
 from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.env.files import naming_full_disk
@@ -38,7 +39,7 @@ _FORMAT_EXTENSIONS = (
 
 @subcommand("export")
 @click.argument("tables", metavar="TABLE...", nargs=-1, required=True)
-@click.option("--prefix", default="", help="Only keys with this prefix.")
+@prefix_option
 @click.option(
     "--csv", "as_csv", is_flag=True, help="Write CSV, for spreadsheets. Also for an --output *.csv."
 )
@@ -50,9 +51,9 @@ _FORMAT_EXTENSIONS = (
     help="Write to FILE, with mode 0640 or stricter; - is standard output.",
 )
 @click.option(
-    "--data-dir", metavar="DIR", help="Read the store in DIR. Warns if only a snapshot can be read."
+    "--data-dir", metavar="DIR", help="Read the store in DIR: shared, or stopped and without peers."
 )
-@click.option("--snapshot", metavar="DIR", help="Read this snapshot.")
+@click.option("--snapshot", metavar="DIR", help="Read this snapshot, or the newest one of a data directory.")
 @archive_options
 @target_options
 def export(
@@ -65,7 +66,7 @@ def export(
     path: str | None,
     **source_options: Any,
 ) -> None:
-    """Write rows as JSON Lines for import: from a running node, from files, or as of a point in time.
+    """Write one state of the rows as JSON Lines for import: from a running node, from files, or of the past.
 
     With --until..., the rows come from the archive (--repo or --wal-dir). That needs disk space in TMPDIR
     for the log since the last backup, and for what is read from a remote or encrypted backup.

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import json
 import sys
-from contextlib import nullcontext
-from functools import partial
+from collections import Counter
+from contextlib import closing, nullcontext
 from typing import Any
 
 import click
@@ -25,12 +25,14 @@ from neumann.offline.tools.import_rows import Counts, Import
 from neumann.progress import no_progress
 
 _BATCH_SIZES = click.IntRange(1, limits.BATCH_ROWS_MAX)
+_SHOWN_MAX = 20
+"""How many errors, and how many warnings, are printed as text. One mistake can affect every line."""
 
 
 @subcommand("import")
 @click.argument("path", metavar="FILE")
 @click.option("--if-absent", is_flag=True, help="Keep existing rows. This is the default.")
-@click.option("--overwrite", is_flag=True, help="Replace existing rows.")
+@click.option("--overwrite", is_flag=True, help="Replace existing rows, except those of locks and jobs.")
 @click.option("--dry-run", is_flag=True, help="Read and check the whole file, and write nothing.")
 @click.option("--batch", type=_BATCH_SIZES, default=1000, metavar="N", help="Rows per batch.")
 @click.option("--table", default="", metavar="TABLE", help="Write to this table. Required for CSV.")
@@ -52,9 +54,12 @@ def import_(
 ) -> None:
     """Write the rows of FILE: JSON Lines from export, or CSV, plain or gzipped. FILE - is standard input.
 
-    Prints a line for each refused row, writes all others, and then exits 1. Existing rows are kept unless you
-    give --overwrite, so an interrupted import can be run again. Written rows get a new revision and time.
-    Duplicate keys, and numbers that change when read, are warnings.
+    Existing rows are kept unless you give --overwrite, so an interrupted import can be run again. Written
+    rows get a new revision and time.
+
+    Writes nothing, and exits 2, if the file is not valid CSV, if a number would be rounded, or if different
+    rows have one key; with --overwrite, the last of those wins. Otherwise it reports each invalid row, writes
+    all others, and then exits 1.
 
     CSV has the keys in the column key, or in the one that --key names, and a field of the value in each other
     column. Empty cells are omitted. A column holds numbers only if all its cells do: 01234 makes it text.
@@ -69,8 +74,10 @@ def import_(
         )
 
     destination = None if dry_run else NodeRows(call, "import")
-    importer = Import(destination, partial(_print_notice, call, path), overwrite=overwrite, batch_rows=batch)
+    notices = _Notices(call, path)
+    importer = Import(destination, notices.show, overwrite=overwrite, batch_rows=batch)
     with (
+        closing(notices),
         nullcontext(sys.stdin.buffer) if path == "-" else open(settings.absolute(path), "rb") as file,
         output.progress("importing", quiet=call.quiet, in_bytes=True) as advance,
     ):
@@ -96,15 +103,33 @@ def import_(
         )
 
 
-def _print_notice(call: Call, path: str, notice: Notice) -> None:
-    """Print a note, a warning or an error about one line of the file."""
-    level, line, message = notice
-    if level == "note":
-        call.note(f"{path}, line {line}: {output.one_line(message)}")
-    elif call.as_json:
-        output.remark(json.dumps({"file": path, "line": line, level: message}, ensure_ascii=False))
-    else:
-        output.remark(f"{path}, line {line}: {'warning: ' if level == 'warning' else ''}{message}")
+class _Notices:
+    """Prints the notes, warnings and errors about the lines of a file."""
+
+    def __init__(self, call: Call, path: str) -> None:
+        self._call = call
+        self._path = path
+        self._counts = Counter[str]()  # The warnings and errors in text form, by level.
+
+    def show(self, notice: Notice) -> None:
+        level, line, message = notice
+        if level == "note":
+            self._call.note(f"{self._path}, line {line}: {output.one_line(message)}")
+        elif self._call.as_json:
+            output.remark(json.dumps({"file": self._path, "line": line, level: message}, ensure_ascii=False))
+        else:
+            self._counts[level] += 1
+            if self._counts[level] <= _SHOWN_MAX:
+                label = "warning: " if level == "warning" else ""
+                output.remark(f"{self._path}, line {line}: {label}{message}")
+
+    def close(self) -> None:
+        """Say how many notices were not printed."""
+        for level, count in self._counts.items():
+            if count > _SHOWN_MAX:
+                output.remark(
+                    f"{self._path}: only {_SHOWN_MAX} of {count:,} {level}s shown; --format json lists all"
+                )
 
 
 def _summary(counts: Counts, dry_run: bool) -> str:

@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 @click.option("--stale", is_flag=True, help="Read this node's local copy, which may be out of date.")
 @click.option("--rows-max", type=click.IntRange(1), metavar="N", help="Fail if there are more rows.")
 @click.option(
-    "--data-dir", metavar="DIR", help="Read the store in DIR. Warns if only a snapshot can be read."
+    "--data-dir", metavar="DIR", help="Read the store in DIR: shared, or stopped and without peers."
 )
-@click.option("--snapshot", metavar="DIR", help="Read this snapshot, without a server.")
+@click.option("--snapshot", metavar="DIR", help="Read this snapshot, or the newest one of a data directory.")
 @archive_options
 @target_options
 def query(

@@ -4,6 +4,7 @@ queries.py       scans, SQL and exact counts
 finding.py       `find` and `count`
 transactions.py  validates what a transaction has read
 views.py         pinned views, on which transactions run after a conflict; pinned.py is one of them
+exports.py       several tables from one state, for `export`
 watching.py      watches
 offers.py        offers each due job to one worker at a time; queue_head.py has a queue's first keys
 job_counter.py   counts the jobs of each queue

@@ -6,7 +6,7 @@ import_rows.py      writes records in batches, with counts and warnings
 import_reader.py    decodes a file into records; import_csv.py does so for CSV
 import_records.py   what both readers share
 csv_header.py       finds the header and the delimiter of a CSV file
-csv_rows.py         splits CSV into rows, and continues after invalid ones
+csv_rows.py         splits CSV into rows
 csv_columns.py      infers which CSV columns are text
 csv_values.py       parses one CSV cell
 journal.py          the undo file of a revert

@@ -1,14 +1,14 @@
 """Infers the types of a CSV file's columns, and tells the user about doubtful ones.
 
-This is the first of the import's two passes (see import_csv.py). A column is text if any of its cells is: one
-01234 makes all postal codes text. Otherwise its cells are parsed as numbers, booleans, lists or maps.
+This reads the whole file before the first record (see import_csv.py). A column is text if any of its cells
+is: one 01234 makes all postal codes text. Otherwise its cells are parsed as numbers, booleans, lists or maps.
 """
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import NamedTuple, TextIO
 
@@ -18,6 +18,8 @@ from neumann.offline.tools.csv_header import UNNAMED
 from neumann.offline.tools.csv_rows import Header, data_rows
 from neumann.offline.tools.import_records import EXPIRES_COLUMN, Notice, Notify, Reading, is_escaped
 
+_LONG_INTEGER = 10**17
+"""An integer from this size on may be an id."""
 _ADVICE_RAW = "--raw keeps the apostrophe"
 _ADVICE_MISSING_VALUE = (
     'if that means a missing value, leave such cells empty (in R: write.csv(..., na="")), '
@@ -43,37 +45,45 @@ class _Column:
         ambiguous: A number whose value depends on the locale, such as 3,5.
         fraction: A number that stays text because of its form, such as .097.
         lossy: A number whose digits change when it is parsed, such as 1.10.
+        padded: A number whose fraction has several digits and ends in a zero.
+        places: How many digits the fractions have.
         long_integer: An integer so long that it may be meant as text.
         not_finite: A word such as nan or inf.
         escaped: A cell with the spreadsheet escape (see import_records.py). `escaped_count` counts them.
-        has_values: Whether a cell is clearly not text. In an unnamed first column, any cell counts.
+        has_values: Whether a cell is clearly not text.
+        has_cells: Whether any cell is not empty.
     """
 
     text: _Cell | None = None
     ambiguous: _Cell | None = None
     fraction: _Cell | None = None
     lossy: _Cell | None = None
+    padded: _Cell | None = None
+    places: set[int] = field(default_factory=set)
     long_integer: _Cell | None = None
     not_finite: _Cell | None = None
     escaped: _Cell | None = None
     escaped_count: int = 0
     has_values: bool = False
+    has_cells: bool = False
 
 
-def find_text_columns(text: TextIO, header: Header, reading: Reading, notify: Notify) -> set[str]:
-    """Read the whole file, report doubtful columns, and return the names of those that stay text.
+class Columns(NamedTuple):
+    """The names of the columns that stay text, and of all that hold a field of the value."""
 
-    Raises BadInput if the numbers in a column depend on a decimal mark that the user has not named.
+    text: set[str]
+    fields: set[str]
+
+
+def infer_columns(text: TextIO, header: Header, reading: Reading, notify: Notify) -> Columns:
+    """Read the whole file, report doubtful columns, and return how to read the columns.
+
+    Raises BadInput if the file has a syntax error, or if only the user can tell what a column holds.
     """
     columns = _survey_columns(text, header, reading)
     for name, column in columns.items():
-        if column.text is None and column.ambiguous is not None:
-            line, cell = column.ambiguous
-            raise BadInput(
-                f"line {line}, {name}: the value of {cell} depends on the locale",
-                remedy=f"give --decimal , or --decimal . or, if it is text, --text {shlex.quote(name)}",
-                detail={"line": line, "column": name},
-            )
+        if column.text is None:
+            _check_numbers(name, column, reading.decimal)
 
     for notice in _header_notices(header, columns):
         notify(notice)
@@ -82,7 +92,32 @@ def find_text_columns(text: TextIO, header: Header, reading: Reading, notify: No
             notify(notice)
 
     inferred = {name for name, column in columns.items() if column.text is not None}
-    return inferred | set(reading.text)
+    fields = set(header.names) - {"", header.key, EXPIRES_COLUMN}
+    if header.has_row_labels and not columns[UNNAMED].has_cells:  # It is only a spreadsheet's margin.
+        fields.discard(UNNAMED)
+    return Columns(inferred | set(reading.text), fields)
+
+
+def _check_numbers(name: str, column: _Column, decimal: str | None) -> None:
+    """Raise BadInput if reading a column as numbers may change what it means."""
+    as_text = f"--text {shlex.quote(name)}"
+    if column.ambiguous is not None:
+        line, cell = column.ambiguous
+        raise BadInput(
+            f"line {line}, {name}: the value of {cell} depends on the locale",
+            remedy=f"give --decimal , or --decimal . or, if it is text, {as_text}",
+            detail={"line": line, "column": name},
+        )
+
+    # The fractions of prices all have the same length. Beside 3.9, the zero of 3.10 has a meaning. A user who
+    # names the decimal mark has said that the file holds numbers.
+    if column.padded is not None and len(column.places) > 1 and not decimal:
+        line, cell = column.padded
+        raise BadInput(
+            f"line {line}, {name}: as a number, {cell} would lose its last zero",
+            remedy=f"for versions or codes, give {as_text}; for amounts, name their mark with --decimal .",
+            detail={"line": line, "column": name},
+        )
 
 
 def _survey_columns(text: TextIO, header: Header, reading: Reading) -> dict[str, _Column]:
@@ -92,10 +127,7 @@ def _survey_columns(text: TextIO, header: Header, reading: Reading) -> dict[str,
     for line, cells, _ in data_rows(text, header):
         for name, cell in cells.items():
             column = columns[name]
-            if not name:  # An unnamed first column is not imported, and needs no type.
-                column.has_values = True
-                continue
-
+            column.has_cells = True
             if not reading.raw and is_escaped(cell, is_key=name == header.key):
                 column.escaped = column.escaped or _Cell(line, cell)
                 column.escaped_count += 1
@@ -130,8 +162,12 @@ def _add_evidence(column: _Column, cell: _Cell, delimiter: str, decimal: str | N
         return
 
     column.has_values = True
-    if type(value) is int and abs(value) >= 10**csv_values.DIGITS_MAX:
+    if type(value) is int and abs(value) >= _LONG_INTEGER:
         column.long_integer = column.long_integer or cell
+    if type(value) is float and (fraction := stripped.partition(".")[2]).isdigit():
+        column.places.add(len(fraction))
+        if len(fraction) > 1 and fraction.endswith("0"):
+            column.padded = column.padded or cell
     if column.lossy is None and type(value) in (int, float):
         written = csv_values.normalize_number(stripped, decimal)
         # Unlike the decimals themselves, their tuples tell 1.10 from 1.1.
@@ -145,9 +181,8 @@ def _header_notices(header: Header, columns: dict[str, _Column]) -> Iterator[Not
     if header.escaped_count:
         message = f"unescaped {header.escaped_count} of the column names; {_ADVICE_RAW}"
         yield Notice("warning", header.line, message)
-    if "" in columns and columns[""].has_values:
-        message = f"the first column has no name and is not imported; name it, or give --key {UNNAMED}"
-        yield Notice("warning", header.line, message)
+    if header.has_row_labels and header.key != UNNAMED and columns[UNNAMED].has_cells:
+        yield Notice("note", header.line, f"the first column has no name, and becomes the field {UNNAMED}")
 
 
 def _column_notices(name: str, column: _Column, decimal: str | None) -> Iterator[Notice]:

@@ -11,15 +11,16 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Iterator
 from itertools import islice
-from typing import NamedTuple, TextIO
+from typing import NamedTuple, TextIO, cast
 
 from neumann.errors import BadInput
 from neumann.offline.tools.csv_rows import Header, split_rows
 from neumann.offline.tools.import_records import Reading, check_decoded, is_escaped
 
 UNNAMED = "unnamed"
-"""What --key calls a first column without a name, as pandas and R write for their row labels."""
+"""The name for a first column that has none. pandas and R write their row labels into such a column."""
 
 _QUOTED_AFTER_SPACE = re.compile(r'\s+"((?:[^"]|"")*+)"\s*')
 _DELIMITERS = ",;\t|"
@@ -72,28 +73,47 @@ def _try_delimiter(text: TextIO, delimiter: str, key: str, *, raw: bool) -> _Tri
     widths: dict[int, int] = {}
     widest_names: list[str] = []
     first_error = ""
-    for line, cells, error in islice(split_rows(text, delimiter), _TITLE_ROWS_MAX):
-        names, escaped_count = _column_names(cells, key, raw=raw)
+    for line, last_line, cells, error in islice(_first_rows(text, delimiter), _TITLE_ROWS_MAX):
+        names, escaped_count = _column_names(cells, raw=raw)
         widths[line] = max((position for position, cell in enumerate(cells, 1) if cell.strip()), default=0)
         widest_names = max(widest_names, names, key=len)
-        if error and not first_error:
-            first_error = f"line {line}: {error}"
+        first_error = first_error or error
 
+        has_row_labels = names[:1] == [""] and UNNAMED not in names
+        if has_row_labels:
+            names = [UNNAMED, *names[1:]]
         if key_column := _matching_name(names, key):
             has_spaces = len(cells) > 1 and all(cell.startswith(" ") for cell in cells[1:])
-            header = Header(delimiter, has_spaces, line, names, key_column, escaped_count)
+            header = Header(
+                delimiter, has_spaces, line, last_line, names, key_column, escaped_count, has_row_labels
+            )
             break
     return _Trial(header, widths, widest_names, first_error)
 
 
-def _column_names(cells: list[str], key: str, *, raw: bool) -> tuple[list[str], int]:
+def _first_rows(text: TextIO, delimiter: str) -> Iterator[tuple[int, int, list[str], str]]:
+    """Yield each row as `split_rows` does, and its syntax error or "".
+
+    A title need not be valid CSV. So a line that begins an invalid row counts as a row without cells.
+    """
+    first_line = 1
+    while True:
+        try:
+            for line, last_line, cells in split_rows(text, delimiter, first_line):
+                yield line, last_line, cells, ""
+            return
+        except BadInput as error:
+            line = cast(int, error.detail["line"])
+            yield line, line, [], error.message
+            first_line = line + 1
+
+
+def _column_names(cells: list[str], *, raw: bool) -> tuple[list[str], int]:
     """Read a row as column names. Return them, and how many had the spreadsheet escape removed."""
     names = [_unquoted(cell) for cell in cells]
     escaped_count = 0 if raw else sum(map(is_escaped, names))
     if escaped_count:
         names = [name[1:] if is_escaped(name) else name for name in names]
-    if key == UNNAMED and names[:1] == [""] and key not in names:
-        names[0] = key
     return names, escaped_count
 
 

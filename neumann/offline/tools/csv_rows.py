@@ -1,21 +1,20 @@
-"""Splits CSV text into rows of cells, and continues after an invalid row.
+"""Splits CSV text into rows of cells, with the `csv` module.
 
-The `csv` module does the parsing. A quoted cell can span lines, so one unclosed quote makes it swallow the
-rows that follow. This module keeps the lines of the current row, and parses the swallowed ones again.
+A quoted cell can span lines. So after a misplaced quote nobody can tell where the next row begins, and the
+whole file is refused. A row with valid syntax but the wrong cells is refused alone.
 """
 
 from __future__ import annotations
 
 import csv
-import re
-from collections import deque
 from collections.abc import Iterator
-from itertools import zip_longest
+from itertools import islice
 from typing import NamedTuple, TextIO
 
+from neumann.errors import BadInput
 from neumann.offline.tools.import_records import ROW_CHARS_MAX, TOO_LONG, lines_of
 
-_BACKSLASH_ESCAPE = re.compile(r'\\[\\"]')
+_QUOTING_REMEDY = 'put a cell that has quotes into quotes, and write each of its own as "", not as \\"'
 
 
 class Header(NamedTuple):
@@ -24,139 +23,77 @@ class Header(NamedTuple):
     Attributes:
         has_spaces: Whether a space follows each delimiter, as in `key, name`.
         line: The line number of the header, counted from 1.
+        last_line: The number of its last line. It is larger if a name has a line break.
         names: The names of the columns, with "" for a column that has none.
         key: The name of the column with the keys.
         escaped_count: How many names had the spreadsheet escape (see import_records.py).
+        has_row_labels: Whether the file gives the first column no name, so that it is called `unnamed`.
     """
 
     delimiter: str
     has_spaces: bool
     line: int
+    last_line: int
     names: list[str]
     key: str
     escaped_count: int
+    has_row_labels: bool
 
 
 def data_rows(text: TextIO, header: Header) -> Iterator[tuple[int, dict[str, str], str]]:
     """Yield (line number, non-empty cells by column name, error) for each row after the header.
 
-    An invalid row has an error and no cells. Only the first column may have values without a name, which
-    appear under "".
+    A row that does not fit the header has an error and no cells. Raises BadInput at the first syntax error.
     """
     width = len(header.names)
-    for line, cells, syntax_error in split_rows(text, header.delimiter, header):
-        if line <= header.line:
-            continue
-
-        pairs = list(zip_longest(header.names, cells, fillvalue=""))
-        # The number of the first column that has a value but no name, apart from column 1; or 0.
-        stray_column = next((n for n, (name, cell) in enumerate(pairs, 1) if cell and not name and n > 1), 0)
-        if syntax_error:
-            yield line, {}, syntax_error
-        elif len(cells) < width or stray_column > width:
+    nameless = [position for position, name in enumerate(header.names) if not name]
+    rows = split_rows(text, header.delimiter, header.last_line + 1, has_spaces=header.has_spaces)
+    for line, _, cells in rows:
+        if len(cells) < width or any(islice(cells, width, None)):
+            # MySQL escapes a quote with a backslash. Such a quote ends the cell early here, and the further
+            # lines of that cell would become rows.
+            if any(cell.endswith("\\") for cell in cells):
+                raise _syntax_error(line, "a backslash seems to escape a quote or a delimiter")
             yield line, {}, f"this row has {len(cells)} cells, and the header {width}"
-        elif stray_column:
-            yield line, {}, f"column {stray_column} has a value but no name in the header"
+        elif stray_columns := [position + 1 for position in nameless if cells[position]]:
+            yield line, {}, f"column {stray_columns[0]} has a value but no name in the header"
         else:
-            yield line, {name: cell for name, cell in pairs if cell}, ""
+            yield line, {name: cell for name, cell in zip(header.names, cells, strict=False) if cell}, ""
 
 
 def split_rows(
-    text: TextIO, delimiter: str, header: Header | None = None
-) -> Iterator[tuple[int, list[str], str]]:
-    """Yield (line number, cells, error) for each row that is not blank, from the start of the file.
+    text: TextIO, delimiter: str, first_line: int, *, has_spaces: bool = False
+) -> Iterator[tuple[int, int, list[str]]]:
+    """Yield the first line number, the last one and the cells of each row that is not blank.
 
-    An invalid row has an error and no cells. `header` is None during the search for the header.
+    Reading begins at `first_line`. Raises BadInput at a syntax error, with its row's number in `detail`.
     """
-    lines = _RewindableLines(text)
-    has_spaces = header is not None and header.has_spaces
-    line = 1
-    reader = None
-    while True:
-        if reader is None:
-            reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=has_spaces, strict=True)
-        try:
-            cells = _next_row(reader)
-            line_count = len(lines.current_row)
-            error = ""
-        except csv.Error as invalid:
-            # Refuse only the first line, because an unclosed quote has swallowed the following rows.
-            # A new reader parses those again.
-            cells = []
-            line_count = 1
-            error = f"invalid CSV: {invalid}"
-            reader = None
-        if cells is None:
-            return
+    line = first_line
+    row_chars = 0
 
-        # A malformed row may escape its quotes with a backslash, as MySQL does. Refuse all its lines
-        # together, or a line from inside a cell could become a row.
-        if header is not None and line > header.line and not _fits_header(cells, header):
-            escaped_line_count = _count_lines_with_backslash_escapes(lines, header)
-            if escaped_line_count > line_count:
-                cells = []
-                line_count = escaped_line_count
-                error = f'invalid CSV up to line {line + line_count - 1}: escape a quote as "", not as \\"'
-
-        if error or any(cell.strip() for cell in cells):
-            yield line, cells, error
-        lines.resume_after(line_count)
-        line += line_count
-
-
-class _RewindableLines:
-    """Feeds lines to a CSV reader, and can take back those of the current row."""
-
-    def __init__(self, text: TextIO) -> None:
-        self.current_row: list[str] = []  # The lines that were yielded since the last `resume_after`.
-        self._unread = lines_of(text)
-        self._taken_back = deque[str]()
-
-    def __iter__(self) -> Iterator[str]:
-        row_chars = 0
-        while True:
-            line = self._taken_back.popleft() if self._taken_back else next(self._unread, "")
-            if not line:
-                return
-
-            if not self.current_row:
-                row_chars = 0
-            row_chars += len(line)
-            self.current_row.append(line)
+    def limited_lines() -> Iterator[str]:
+        """Yield the lines, until one row is too long. An open quote would take in the rest of the file."""
+        nonlocal row_chars
+        for content in islice(lines_of(text), first_line - 1, None):
+            row_chars += len(content)
             if row_chars > ROW_CHARS_MAX:
                 raise csv.Error(TOO_LONG)
-            yield line
+            yield content
 
-    def resume_after(self, line_count: int) -> None:
-        """End the current row after its first `line_count` lines. Any further lines are yielded again."""
-        self._taken_back.extendleft(reversed(self.current_row))
-        self.current_row.clear()
-        for _ in range(line_count):
-            self._taken_back.popleft()
-
-
-def _fits_header(cells: list[str], header: Header) -> bool:
-    """Return whether the row has a cell for each column, and only empty cells beyond them."""
-    width = len(header.names)
-    return len(cells) >= width and not any(cells[width:])
-
-
-def _count_lines_with_backslash_escapes(lines: _RewindableLines, header: Header) -> int:
-    """Parse the current row again as if a backslash escaped a quote, and return how many lines it spans.
-
-    Returns 0 if the row has no such escape, or is invalid that way too.
-    """
-    if not any('\\"' in line for line in lines.current_row):
-        return 0
-
-    lines.resume_after(0)
-    masked = (_BACKSLASH_ESCAPE.sub("_", line) for line in lines)
-    reader = csv.reader(masked, delimiter=header.delimiter, skipinitialspace=header.has_spaces, strict=True)
+    reader = csv.reader(limited_lines(), delimiter=delimiter, skipinitialspace=has_spaces, strict=True)
     try:
-        cells = _next_row(reader) or []
-    except csv.Error:
-        return 0
-    return len(lines.current_row) if _fits_header(cells, header) else 0
+        while (cells := _next_row(reader)) is not None:
+            next_line = first_line + reader.line_num
+            if any(map(str.strip, cells)):
+                yield line, next_line - 1, cells
+            line = next_line
+            row_chars = 0
+    except csv.Error as error:
+        raise _syntax_error(line, str(error)) from error
+
+
+def _syntax_error(line: int, problem: str) -> BadInput:
+    return BadInput(f"line {line}: invalid CSV: {problem}", remedy=_QUOTING_REMEDY, detail={"line": line})
 
 
 def _next_row(reader: Iterator[list[str]]) -> list[str] | None:

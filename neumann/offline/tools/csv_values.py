@@ -8,7 +8,6 @@ number must use a point, and no thousands separators.
 from __future__ import annotations
 
 import re
-from decimal import Decimal
 from typing import Any
 
 from neumann.errors import BadInput
@@ -19,8 +18,6 @@ _EXPONENT = r"([eE][-+]\d{1,9})?"
 _NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?" + _EXPONENT)
 """A number without leading zeros: 01234 is text."""
 _STORABLE_INTEGERS = range(-(2**63), 2**64)
-DIGITS_MAX = 17
-"""A longer number is text, unless a float or an integer has exactly its digits."""
 _NUMBER_CHARS_MAX = 400
 """The largest float has 309 digits before its point."""
 
@@ -45,7 +42,7 @@ def parse_cell(cell: str, decimal: str | None) -> Any:
     """Return the number, boolean, list or map in a cell. Raises BadInput if the cell is text."""
     cell = cell.strip()
     if cell.startswith(("[", "{")):
-        return values.parse(cell.encode(errors="surrogateescape"))
+        return _parse_json(cell)
     if cell.lower() in _BOOLEANS:
         return _BOOLEANS[cell.lower()]
     if cell in NOT_FINITE:
@@ -53,10 +50,17 @@ def parse_cell(cell: str, decimal: str | None) -> Any:
 
     written = normalize_number(cell, decimal) if len(cell) <= _NUMBER_CHARS_MAX else ""
     if _NUMBER.fullmatch(written):
-        number = values.parse(written.encode())
-        if _keeps_its_digits(number, written):
+        number = _parse_json(written)
+        if isinstance(number, float) or number in _STORABLE_INTEGERS:
             return number
     raise BadInput("this is text")
+
+
+def _parse_json(text: str) -> Any:
+    try:
+        return values.parse(text.encode(errors="surrogateescape"), exact=True)
+    except values.InexactNumber as error:
+        raise BadInput("this is text, because a float would round it") from error
 
 
 def normalize_number(cell: str, decimal: str | None) -> str:
@@ -72,15 +76,3 @@ def normalize_number(cell: str, decimal: str | None) -> str:
     # Spaces and apostrophes separate thousands, and so does the mark that is not the decimal one.
     separators = r"[^-+\d,.eE]" + (r"|\." if decimal == "," else "|,")
     return re.sub(separators, "", cell).replace(",", ".")
-
-
-def _keeps_its_digits(number: float, written: str) -> bool:
-    """Return whether a row can hold `number` without losing meaningful digits of the text `written`."""
-    if isinstance(number, int):
-        return number in _STORABLE_INTEGERS
-    if sum(map(str.isdigit, written)) <= DIGITS_MAX or Decimal(repr(number)) == Decimal(written):
-        return True
-
-    # The text may be this very float, printed with more digits than repr() uses.
-    significant_digits = len(re.sub(r"[eE].*|\D", "", written).strip("0"))
-    return Decimal(f"{number:.{significant_digits - 1}e}") == Decimal(written)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from typing import NamedTuple
 
 from neumann.errors import BadInput, NotFound
@@ -39,7 +40,7 @@ def export_rows(
     raw: bool = False,
     progress: Progress = no_progress,
 ) -> Exported:
-    """Export the rows of `tables` whose keys begin with `prefix`, and pass each line to `write`.
+    """Export one state of the rows of `tables` whose keys begin with `prefix`. `write` gets each line.
 
     CSV text that a spreadsheet would take for a formula gets a leading apostrophe, unless `raw` is set.
     `progress` is called with the number of rows so far, and -1 for the unknown total.
@@ -67,15 +68,16 @@ def export_rows(
 
 def _rows_with_expiry(source: Source, tables: Sequence[str], prefix: str) -> Iterator[Row]:
     """Yield the rows of each table once, with their `expires_in` filled in."""
-    expiries = Expiries(source, tables, prefix)
-    for table in dict.fromkeys(tables):
-        has_rows = False
-        for row in source.rows(table, prefix):
-            has_rows = True
-            if joined := expiries.join(row):
-                yield joined
-        if not has_rows:
-            raise _no_rows_error(source, table, prefix)
+    tables = list(dict.fromkeys(tables))
+    with closing(source.one_state(tables, prefix)) as state:
+        expiries = Expiries(source, next(state), tables, prefix)
+        for table, rows in zip(tables, state, strict=True):
+            has_rows = False
+            for row in rows:
+                has_rows = True
+                yield expiries.join(row)
+            if not has_rows:
+                raise _no_rows_error(source, table, prefix)
 
 
 def _no_rows_error(source: Source, table: str, prefix: str) -> NotFound:

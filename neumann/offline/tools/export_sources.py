@@ -9,7 +9,7 @@ which applies to one revision of the row (see node/replica/expiry.py). `Expiries
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from neumann.backup.archive.targets import parse_time
@@ -23,8 +23,6 @@ if TYPE_CHECKING:  # short commands such as `get` import this module and must no
 
 _OVERDUE_S = 1.0
 """The time left for a row that is due but not deleted yet, so that an export has every row of a scan."""
-_REREADS_MAX = 3
-"""How often to retry a row that keeps changing and has no expiry record, before it counts as permanent."""
 
 
 class Row(NamedTuple):
@@ -63,8 +61,12 @@ class Source(Protocol):
     def get(self, table: str, key: str) -> Row | None:
         """Return one row, or None if it does not exist."""
 
-    def index(self) -> int | None:
-        """Return the current log index, or None if the rows cannot change."""
+    def one_state(self, tables: Sequence[str], prefix: str) -> Generator[Iterator[Row], None, None]:
+        """Yield all expiry records, and then the rows of each table with this prefix, from one state.
+
+        The caller reads each iterator to its end before it takes the next. Separate calls of `rows` and `get`
+        may see different states.
+        """
 
     def time(self) -> SourceTime:
         """Return the source's point in time. This is called only if an exported row expires."""
@@ -94,8 +96,10 @@ class ViewSource:
             return None
         return Row(table, key, values.to_json(packed), revision, time_text(time_ns))
 
-    def index(self) -> None:
-        return None
+    def one_state(self, tables: Sequence[str], prefix: str) -> Generator[Iterator[Row], None, None]:
+        yield self.rows(EXPIRY_TABLE, "")
+        for table in tables:
+            yield self.rows(table, prefix)
 
     def time(self) -> SourceTime:
         return self._time
@@ -110,53 +114,22 @@ class _ExpiryRecord(NamedTuple):
 
 
 class Expiries:
-    """Joins rows with their expiry records.
+    """Joins rows with the `records` of the same state. It keeps only those of `tables` and `prefix`."""
 
-    The records are read once, before the rows. A running node may write a row in between, so the record of
-    such a newer row is looked up separately. Otherwise a session or lock that is created during the export
-    would be exported as permanent.
-    """
-
-    def __init__(self, source: Source, tables: Sequence[str], prefix: str) -> None:
+    def __init__(self, source: Source, records: Iterable[Row], tables: Sequence[str], prefix: str) -> None:
         self._source = source
-        self._start_index = source.index()
         self._time: SourceTime | None = None
 
         self._records: dict[tuple[str, str], _ExpiryRecord] = {}
-        for row in source.rows(EXPIRY_TABLE, ""):
+        for row in records:
             if decoded := _decode_record(row):
                 expiring, record = decoded
                 if expiring.table in tables and expiring.key.startswith(prefix):
                     self._records[expiring.table, expiring.key] = record
 
-    def join(self, row: Row) -> Row | None:
-        """Return the row with its `expires_in`, or None if it was deleted concurrently."""
+    def join(self, row: Row) -> Row:
+        """Return the row with its remaining lifetime, or unchanged if it is permanent."""
         record = self._records.get((row.table, row.key))
-        if self._start_index is not None and row.revision > self._start_index:
-            return self._join_newer_row(row)
-        return self._with_record(row, record)
-
-    def _join_newer_row(self, row: Row, rereads_left: int = _REREADS_MAX) -> Row | None:
-        """Join a row that was written after the export began, by looking up its current record."""
-        name = command.expiry_key(row.table, row.key)
-        stored = self._source.get(EXPIRY_TABLE, name)
-        if stored is None:  # the row is permanent, or it has just expired together with its record
-            current = self._source.get(row.table, row.key)
-            if current is None or current.revision == row.revision or not rereads_left:
-                return current
-            return self._join_newer_row(current, rereads_left - 1)  # it was rewritten, perhaps with an expiry
-
-        decoded = _decode_record(stored)
-        if decoded is None:
-            return row
-        _, record = decoded
-        if record.revision < row.revision:  # The record is left over from an earlier revision.
-            return row
-        # A newer record applies too: the row was rewritten again, and is an expiring row now.
-        return self._with_record(row, record._replace(revision=row.revision))
-
-    def _with_record(self, row: Row, record: _ExpiryRecord | None) -> Row:
-        """Return the row with its remaining lifetime, or unchanged if `record` does not apply to it."""
         if record is None or record.revision != row.revision:
             return row
 

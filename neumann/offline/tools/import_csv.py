@@ -1,6 +1,6 @@
 """Reads the records of a CSV file to import.
 
-CSV has no types, so the rows are read in two passes, once the header is found (csv_header.py):
+CSV has no types, so the rows are read in two steps, once the header is found (csv_header.py):
 
 1. csv_columns.py decides which columns are text. For example, 01234 makes a column text, and 3,5 is an error
    until the user specifies whether the comma is a decimal mark.
@@ -10,11 +10,12 @@ CSV has no types, so the rows are read in two passes, once the header is found (
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import TextIO
 
 from neumann.errors import BadInput
-from neumann.offline.tools.csv_columns import find_text_columns
+from neumann.offline.tools.csv_columns import Columns, infer_columns
 from neumann.offline.tools.csv_header import find_header
 from neumann.offline.tools.csv_rows import Header, data_rows
 from neumann.offline.tools.csv_values import parse_cell
@@ -29,23 +30,23 @@ from neumann.offline.tools.import_records import (
 )
 
 
-def csv_records(text: TextIO, reading: Reading, notify: Notify) -> Iterator[Record]:
-    """Decide and report the column types, and return an iterator over the records.
+def csv_records(text: TextIO, reading: Reading, notify: Notify) -> Callable[[], Iterator[Record]]:
+    """Decide and report the column types, and return a function that reads the records from the start.
 
-    Raises BadInput, before the first record, if the file is ambiguous or does not fit the options.
+    Raises BadInput if the file has a syntax error, is ambiguous, or does not fit the options.
     """
     header = find_header(text, reading)
     if unknown := set(reading.text) - set(header.names):
         raise BadInput(f"--text: there is no column {', '.join(sorted(unknown))}")
 
-    text_columns = find_text_columns(text, header, reading, notify)
-    return _read_records(text, header, reading, text_columns)
+    columns = infer_columns(text, header, reading, notify)
+    return partial(_read_records, text, header, reading, columns)
 
 
-def _read_records(text: TextIO, header: Header, reading: Reading, text_columns: set[str]) -> Iterator[Record]:
+def _read_records(text: TextIO, header: Header, reading: Reading, columns: Columns) -> Iterator[Record]:
     """Yield a record for each row after the header. An invalid row becomes a record with an error."""
     # If `value` is the only field, it is the whole value. An export writes all but maps that way.
-    has_bare_values = set(header.names) - {"", EXPIRES_COLUMN} == {header.key, "value"}
+    has_bare_values = columns.fields == {"value"}
 
     def unescaped(cell: str) -> str:
         """Remove the apostrophe with which an export keeps spreadsheets from evaluating text."""
@@ -56,7 +57,6 @@ def _read_records(text: TextIO, header: Header, reading: Reading, text_columns: 
             if error:
                 raise BadInput(error)
             check_decoded(header.delimiter.join(cells.values()))
-            cells.pop("", None)  # An unnamed first column is not imported.
 
             # A key keeps its surrounding spaces only if it is escaped.
             key_cell = cells.pop(header.key, "")
@@ -65,7 +65,7 @@ def _read_records(text: TextIO, header: Header, reading: Reading, text_columns: 
 
             expires_in = _parse_expires_in(cells.pop(EXPIRES_COLUMN, ""), reading.decimal)
             fields = {
-                name: unescaped(cell) if name in text_columns else parse_cell(cell, reading.decimal)
+                name: unescaped(cell) if name in columns.text else parse_cell(cell, reading.decimal)
                 for name, cell in cells.items()
             }
         except BadInput as refusal:

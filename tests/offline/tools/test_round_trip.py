@@ -88,7 +88,7 @@ def test_csv(rows):
 @given(st.floats(), st.sampled_from(["%r", "%.17g", "%.18e", "%.6f", "%.20f", "%g"]), st.sampled_from(".,"))
 def test_floats_in_the_usual_formats(number, number_format, decimal_mark):
     cell = number_format % number
-    text = f"key\tn\na\t{cell.replace('.', decimal_mark)}\nb\t0{decimal_mark}5\n"
+    text = f"key\tn\na\t{cell}\nb\t{number_format % 0.5}\n".replace(".", decimal_mark)
 
     # A decimal comma must be declared. A point may be declared or not.
     for decimal in [","] if decimal_mark == "," else [".", None]:
@@ -107,6 +107,8 @@ def test_floats_in_the_usual_formats(number, number_format, decimal_mark):
         pytest.param("007", id="leading zeros"),
         pytest.param("Nan", id="not Python's nan"),
         pytest.param("9007199254740993.00", id="not exact as a float"),
+        pytest.param("99999999999999.99", id="a float would change the cents"),
+        pytest.param("[12345678901234567.89]", id="a long decimal in a list"),
         pytest.param("0e+" + "9" * 20, id="enormous exponent"),
     ],
 )
@@ -155,3 +157,66 @@ def test_a_column_name_keeps_its_quotes(name):
 )
 def test_a_column_name_after_a_space_loses_only_its_enclosing_quotes(cell, name):
     assert imported(f"key, {cell}\na, 1\n") == {"a": {name: 1}}
+
+
+def refusal_of(content, **reading):
+    """Import a file that must be refused before its first write. Return the line that the error names."""
+    rows = Rows()
+    with pytest.raises(BadInput) as refused:
+        Import(rows, lambda notice: None, batch_rows=1).run(
+            io.BytesIO(content.encode()), Reading("t", **reading)
+        )
+    assert rows == {}
+    return refused.value.detail["line"]
+
+
+def test_a_version_number_does_not_lose_its_zero():
+    """Bug: 3.10 became 3.1, and the import succeeded."""
+    content = "key,value\na,3.1\nb,3.9\nc,3.10\n"
+
+    assert refusal_of(content) == 4
+    assert imported(content, text=("value",)) == {"a": "3.1", "b": "3.9", "c": "3.10"}
+    assert imported(content, decimal=".") == {"a": 3.1, "b": 3.9, "c": 3.1}
+
+
+@pytest.mark.parametrize("cells", [("12.50", "3.00", "0.99"), ("12", "12.50"), ("5.0", "0.25")])
+def test_prices_are_numbers(cells):
+    content = "key,value\n" + "".join(f"{cell},{cell}\n" for cell in cells)
+    assert imported(content) == {cell: float(cell) for cell in cells}
+
+
+def json_lines(*numbers):
+    return "".join(f'{{"key": "k{line}", "value": {number}}}\n' for line, number in enumerate(numbers, 1))
+
+
+@pytest.mark.parametrize(
+    "number", ["12345678901234567.89", "1.000000000000000001", "99999999999999.99", "[9007199254740993.0]"]
+)
+def test_a_json_number_is_never_rounded(number):
+    """Bug: 12345678901234567.89 was stored as 1.2345678901234568e16, without a message."""
+    assert refusal_of(json_lines(1, 2, number)) == 3
+
+
+@examples
+@given(st.floats(allow_nan=False, allow_infinity=False), st.sampled_from(["%r", "%.17e", "%.16E", "%.20f"]))
+def test_a_float_in_json_is_accepted_in_the_usual_formats(number, number_format):
+    assert imported(json_lines(number_format % number)) == {"k1": float(number_format % number)}
+
+
+def test_a_key_may_repeat_only_with_the_same_row():
+    assert imported(json_lines(1) * 2) == {"k1": 1}
+    assert refusal_of(json_lines(1, 2, 3) + json_lines(4)) == 4
+
+
+def test_an_empty_first_column_adds_no_field():
+    assert imported(",key,value\n,a,1\n") == {"a": 1}
+
+
+def test_the_search_for_the_header_passes_an_invalid_title():
+    assert imported('"Sizes" of 2024\n"draft\nkey,"two\nlines"\na,1\n') == {"a": {"two\nlines": 1}}
+
+
+def test_stray_quotes_refuse_the_file_at_the_first():
+    """Bug: the rest of the file was parsed again for each such line, which took quadratic time."""
+    stray = "".join(f'k{number},27","wide\n' for number in range(1000))
+    assert refusal_of(f"key,size,note\na,1,x\nb,2,y\n{stray}") == 4

@@ -1,0 +1,68 @@
+"""POST /export: streams several tables from one state, as server-sent events, on any node.
+
+    {"tables": ["accounts", "orders"], "prefix": "ann/"}
+
+    event: page
+    data: {"table": "accounts", "rows": [{"key", "value", "revision", "time"}], "is_last": true}
+
+The pages of neumann_expiry, which has the lifetimes of all rows, come first. Each table follows in the order
+of the request, with at least one page. The export is complete only after the page of the last table that has
+`is_last`. An error ends the stream with `event: error` and the usual error object.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from typing import TYPE_CHECKING
+
+from aiohttp import web
+
+from neumann.errors import NeumannError
+from neumann.node.admin.inputs import Array, Inputs, Text
+from neumann.node.node import Node
+from neumann.server.events import STREAM_HEADERS, error_event, until_client_leaves
+from neumann.server.kv import listed_rows
+from neumann.server.request import Request
+from neumann.server.routes import EVENTS, Reply, route
+
+if TYPE_CHECKING:
+    from neumann.format.data_replies import ExportPage
+
+_WRITE_S = 3600.0
+"""A client that reads nothing for so long is disconnected. Unlike a watch, an export cannot resume."""
+_TABLE = Text("a table", needed=True)
+
+
+class ExportRoutes:
+    """Serves /export."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+
+    @route(
+        "POST",
+        "/export",
+        "read",
+        body=[Array("tables", items=_TABLE.schema(), needed=True), Text("prefix", filled=True)],
+        returns=EVENTS,
+    )
+    async def post_export(self, request: Request, inputs: Inputs) -> Reply:
+        """Stream the rows of several tables from one state."""
+        tables = [_TABLE.check(table) for table in inputs["tables"]]
+        async with self._node.exports.open(tables, inputs["prefix"]) as pages:
+            response = web.StreamResponse(headers=STREAM_HEADERS)
+            with until_client_leaves(request):
+                await request.begin(response)
+                try:
+                    async for table, (rows, cursor) in pages:
+                        page: ExportPage = {"table": table, "rows": listed_rows(rows), "is_last": not cursor}
+                        await _write(response, f"event: page\ndata: {json.dumps(page)}\n\n")
+                except NeumannError as error:
+                    await _write(response, error_event(error))
+            return response
+
+
+async def _write(response: web.StreamResponse, text: str) -> None:
+    async with asyncio.timeout(_WRITE_S):
+        await response.write(text.encode(errors="backslashreplace"))
