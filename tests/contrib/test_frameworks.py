@@ -7,6 +7,7 @@ and `print` serve as jobs whose effect does not matter.
 from __future__ import annotations
 
 import asyncio
+import pickle
 import subprocess
 import sys
 import threading
@@ -24,7 +25,11 @@ from apscheduler.schedulers.background import BackgroundScheduler
 import neumann.sync
 from neumann.contrib import django
 from neumann.contrib.apscheduler import NeumannJobStore, NeumannScheduler
+from neumann.env.clock import RealClock
+from neumann.errors import Paused, TooLarge
+from neumann.format.times import NS_PER_S
 from tests.support.pages import DOCS, blocks
+from tests.support.polling import wait_until
 
 GUIDE_DJANGO_SETTINGS, GUIDE_SCHEDULER_PROGRAM = (
     block.text for block in blocks(DOCS / "guides/frameworks.md")
@@ -87,6 +92,72 @@ def test_increments_are_atomic_and_keep_the_timeout(cache):
             cache.incr("hits")
             time.sleep(0.02)
     assert cache.get("forever") == 1
+
+
+@pytest.mark.integration
+def test_an_entry_ends_at_its_timeout_even_if_its_row_remains(cache, monkeypatch):
+    """Bug: after a restore or a restart, and during a pause, an expired session or code was accepted."""
+    keys = ["read", "counted", "touched", "deleted", "added"]
+    cache.set_many(dict.fromkeys(keys, 123456), timeout=600)
+    cache.incr("counted")
+    cache.set("extended", "session", timeout=600)
+    cache.touch("extended", 6000)
+
+    class LaterClock:
+        @staticmethod
+        def wall_ns():
+            return RealClock.wall_ns() + 601 * NS_PER_S
+
+    monkeypatch.setattr(django, "RealClock", LaterClock)
+
+    assert cache.get_many([*keys, "extended"]) == {"extended": "session"}
+    assert cache.get("read") is None
+    assert "read" not in cache
+    with pytest.raises(ValueError):
+        cache.incr("counted")
+    assert not cache.touch("touched")
+    assert not cache.delete("deleted")
+    assert cache.add("added", "new")
+    assert cache.get_many(keys) == {"added": "new"}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("value", [7, {"user": "ann"}, b"@"])
+def test_workers_with_and_without_deadlines_read_each_others_entries(cache, value):
+    """Release 0.16.0 stores an integer as it is, and any other value as a pickle."""
+    row_key = cache.make_key("shared")
+
+    cache._db.put("django_cache", row_key, value if value == 7 else pickle.dumps(value), expires_in=600)
+    assert cache.get("shared") == value
+
+    cache.set("shared", value, timeout=600)
+    assert pickle.loads(cache._db.get("django_cache", row_key).value) == value
+
+
+@pytest.mark.integration
+def test_a_value_that_is_too_large_leaves_an_older_one_only_if_that_is_the_only_copy(cache):
+    """Bug: `cached_db` only logs an error of the cache, so the next request read the older session."""
+    cached_db_session = "django.contrib.sessions.cached_db" + "abc"
+    cache_session = "django.contrib.sessions.cache" + "abc"
+    keys = [cached_db_session, cache_session, "page"]
+    cache.set_many(dict.fromkeys(keys, "older"))
+    too_large = bytes(2**20 + 1)
+
+    cache.set(cached_db_session, too_large)
+    for key in (cache_session, "page"):
+        with pytest.raises(TooLarge):
+            cache.set(key, too_large)
+
+    assert cache.get_many(keys) == {cache_session: "older"}
+
+
+@pytest.mark.integration
+def test_the_cache_works_inside_a_transaction_of_its_store(cache):
+    def work(tx):
+        cache.set("in a transaction", 1)
+        return cache.incr("in a transaction")
+
+    assert cache._db.transact(work) == 2
 
 
 @pytest.mark.parametrize(
@@ -170,14 +241,14 @@ def test_the_scheduler_survives_a_run_that_it_cannot_record(tmp_path, fault):
     with neumann.sync.open(tmp_path / "store") as db:
         scheduler = NeumannScheduler(jobstores={"default": FailingJobStore(db)}, jobstore_retry_interval=0.05)
         scheduler.add_jobstore("memory", "other")
-        scheduler.add_job(int, "interval", days=1, next_run_time=datetime.now(UTC), misfire_grace_time=None)
+        scheduler.add_job(int, "interval", days=1, next_run_time=datetime.now(UTC))
 
         scheduler.start()
         assert has_failed.wait(60)
 
         # The scheduler still runs a later job.
         scheduler.remove_all_jobs()
-        scheduler.add_job(has_run.set, jobstore="other", misfire_grace_time=None)
+        scheduler.add_job(has_run.set, jobstore="other")
         assert has_run.wait(60)
         scheduler.shutdown()
 
@@ -232,7 +303,6 @@ def workers(tmp_path):
             NeumannScheduler(
                 jobstores={"default": NeumannJobStore(db)},
                 executors={"default": DebugExecutor()},
-                job_defaults={"misfire_grace_time": None},
                 timezone=UTC,
             )
             for _ in range(2)
@@ -347,3 +417,92 @@ async def test_a_task_that_a_wakeup_started_can_remove_its_changed_job(workers):
     await task
 
     assert other.get_jobs() == []
+
+
+def test_a_late_job_runs_by_default(workers):
+    """Bug: a job that a change of leader had delayed by more than a second was dropped."""
+    leader, other = workers
+    other.add_job(work, "date", run_date=datetime.now(UTC) - timedelta(hours=1))
+    runs = []
+
+    run_once(leader, lambda: runs.append("late"))
+
+    assert runs == ["late"]
+
+
+def test_an_explicit_grace_time_applies():
+    scheduler = NeumannScheduler({"apscheduler.job_defaults.misfire_grace_time": "5"})
+    scheduler.start(paused=True)
+
+    assert scheduler.add_job(int).misfire_grace_time == 5
+    scheduler.shutdown()
+
+
+class RefusingStore:
+    """A store whose batches fail as in a pause while `is_paused` is set, but without waiting for its end."""
+
+    def __init__(self, db):
+        self.is_paused = False
+        self.refusals = 0
+        self._db = db
+
+    def __getattr__(self, name):
+        return getattr(self._db, name)
+
+    def batch(self, operations):
+        if self.is_paused:
+            self.refusals += 1
+            raise Paused("writes are paused")
+        return self._db.batch(operations)
+
+
+@pytest.mark.parametrize("schedule", [{"trigger": "date"}, {"trigger": "interval", "days": 1}], ids=str)
+@pytest.mark.parametrize("pause_begins", ["before the run", "during the run"])
+def test_a_job_runs_once_although_writes_are_refused(tmp_path, schedule, pause_begins):
+    """Bug: its run could not be recorded, so it was started again at every retry."""
+    runs = []
+
+    def run():
+        runs.append(1)
+        during_the_run.append(run)
+        if pause_begins == "during the run" and len(runs) == 1:
+            store.is_paused = True
+
+    with neumann.sync.open(tmp_path) as db:
+        store = RefusingStore(db)
+        scheduler = NeumannScheduler(
+            jobstores={"default": NeumannJobStore(store)},
+            executors={"default": DebugExecutor()},
+            jobstore_retry_interval=0.01,
+        )
+        scheduler.start(paused=True)
+        during_the_run.append(run)
+        due = scheduler.add_job(work, next_run_time=datetime.now(UTC), **schedule).next_run_time
+
+        # The scheduler tries several times during the pause.
+        store.is_paused = pause_begins == "before the run"
+        scheduler.resume()
+        wait_until(lambda: store.refusals >= 3)
+        runs_in_pause = len(runs)
+
+        store.is_paused = False
+        wait_until(lambda: all(job.next_run_time > due for job in scheduler.get_jobs()))
+        scheduler.shutdown()
+
+    during_the_run.clear()
+    assert runs_in_pause == (0 if pause_begins == "before the run" else 1)
+    assert len(runs) == 1
+
+
+@pytest.mark.integration
+def test_no_job_is_due_during_a_real_pause(tmp_path):
+    with neumann.sync.open(tmp_path) as db:
+        store = NeumannJobStore(db)
+        scheduler = NeumannScheduler(jobstores={"default": store})
+        scheduler.start(paused=True)
+        scheduler.add_job(int)
+        db.transport.run(db.transport.inner.node.pause_writes())
+
+        with pytest.raises(Paused):
+            store.get_due_jobs(LATER)
+        scheduler.shutdown()
