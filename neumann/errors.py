@@ -17,7 +17,7 @@ class NeumannError(Exception):
 
     code: ClassVar[str] = "failed"
     exit_code: ClassVar[int] = 1
-    http_status: ClassVar[int] = 500
+    http_status: int = 500
 
     def __init__(self, message: str, *, remedy: str = "", detail: dict[str, object] | None = None) -> None:
         super().__init__(message)
@@ -48,7 +48,7 @@ class WrongKey(BadInput):
 
 
 class ModelMismatch(BadInput):
-    """A row or a value does not fit the model of a typed table. `detail` has its `table` and `key`."""
+    """A value does not fit a table's model. `detail` has `table` and `key`. A stored row gives HTTP 500."""
 
     code = "model_mismatch"
 

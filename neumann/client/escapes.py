@@ -1,76 +1,94 @@
-"""Warns when the function of a transaction calls its store directly, so that the call escapes the commit.
+"""Refuses a direct call of a store in the function of its transaction, because it would escape the commit.
 
 The typical mistake is `db.put(...)` instead of `tx.put(...)`. A transaction runs its function inside a
-`FunctionRun`, and the store's methods look for one with `warn_in_transaction`.
+`FunctionRun`, and the store's methods look for one with `refuse_in_transaction`.
+
+A *bystander* is code that runs during the function without being a part of it: a log handler, a signal
+handler or Django's cache. It cannot use `tx`, so it may call the store.
 """
 
 from __future__ import annotations
 
-import asyncio
 import inspect
+import sys
 from contextvars import ContextVar
+from logging import Handler, LogRecord
+from types import FrameType
 
 from neumann.client.context import Context
-from neumann.env.identity import thread_id
+from neumann.errors import BadInput
 
-_ESCAPE_WARNING = (
-    "%s:%s calls the store inside transact, but that call is not part of the transaction: its reads are not "
-    "checked for conflicts, and its writes take effect at every run, even without a commit; "
-    "use tx, tx.table or tx.queue, or move the call out of the function"
-)
-_LIBRARIES = ("neumann", "contextlib", "asyncio")
-"""The packages whose stack frames are skipped to find the application's call."""
+_CACHE_MODULE = "neumann.contrib.django"
 _runs: ContextVar[tuple[FunctionRun, ...]] = ContextVar("neumann.transactions", default=())
 enclosing_runs = _runs.get
 """Returns the runs that enclose the current code. The result is empty outside transactions.
 
-Hot path: a cached get tests this first, which saves it the Python call of `warn_in_transaction`.
+Hot path: a cached get tests this first, which saves it the Python call of `refuse_in_transaction`.
 """
 
 
 class FunctionRun:
-    """A context manager that marks one run of a transaction's function.
+    """A context manager that marks one run of a transaction's function, and the tasks that it starts.
+
+    Such a task may outlive the run, so both attributes are None once the run has ended.
 
     Attributes:
         context: Identifies the store of the transaction.
-        owner: The thread and task that run the function, or None afterwards. Tasks and threads that the
-            function starts inherit the context variable, so this tells them apart.
+        frame: The stack frame that calls the function.
     """
 
     def __init__(self, context: Context) -> None:
-        self.context = context
-        self.owner = _thread_and_task()
+        self.context: Context | None = context
+        self.frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
 
     def __enter__(self) -> None:
         self._token = _runs.set((*enclosing_runs(), self))
 
     def __exit__(self, kind: object, *_: object) -> None:
-        self.owner = None
+        self.context = None
+        self.frame = None
         if kind is not GeneratorExit:  # The garbage collector closes a coroutine in another context.
             _runs.reset(self._token)
 
 
-def warn_in_transaction(context: Context) -> None:
-    """Warn if the caller is inside a transaction of the store with this context, once per call site.
+def refuse_in_transaction(context: Context) -> None:
+    """Raise BadInput if the caller is inside a transaction of the store with this context.
 
     Call this in each public method that uses the store's rows, jobs or locks.
     """
     for run in enclosing_runs():
-        if run.context is context and run.owner == _thread_and_task():
-            context.warnings.once(_ESCAPE_WARNING, *_application_call_site())
+        if run.context is context and not _is_called_by_bystander(run):
+            raise BadInput(
+                "the store was called inside the function of its own transact, "
+                "where that call would not be a part of the transaction",
+                remedy="use tx, tx.table or tx.queue, or move the call out of the function",
+                detail={"reason": "in_transaction"},
+            )
 
 
-def _thread_and_task() -> object:
-    try:
-        return thread_id(), asyncio.current_task()
-    except RuntimeError:  # This thread has no event loop.
-        return thread_id(), None
-
-
-def _application_call_site() -> tuple[str, int]:
-    """Return the file and the line of the innermost frame of the application."""
+def _is_called_by_bystander(run: FunctionRun) -> bool:
+    """Return whether the stack has a bystander between the run and the current call."""
     frame = inspect.currentframe()
-    assert frame is not None
-    while frame.f_back is not None and frame.f_globals.get("__name__", "").partition(".")[0] in _LIBRARIES:
+    while frame is not None and frame is not run.frame:
+        if _is_bystander(frame):
+            return True
         frame = frame.f_back
-    return frame.f_code.co_filename, frame.f_lineno
+    return False
+
+
+def _is_bystander(frame: FrameType) -> bool:
+    if frame.f_globals.get("__name__") == _CACHE_MODULE:
+        return True
+
+    # Handlers are recognized by their arguments. That also finds a coroutine that a log handler has started
+    # as a task. A signal handler receives the frame that it has interrupted.
+    names, variadic, _, values = inspect.getargvalues(frame)
+    received = [values.get(name) for name in names]
+    if variadic and type(values.get(variadic)) is tuple:
+        received += values[variadic]
+
+    # `isinstance` would evaluate a lazy proxy, such as Django's `request.user`.
+    return any(
+        issubclass(type(value), Handler | LogRecord) or (value is not None and value is frame.f_back)
+        for value in received
+    )

@@ -1,7 +1,7 @@
 """Typed tables whose rows were written with another model, or that have no row yet.
 
-A stored field that the model lacks is "unknown". When a row is read and written back, `keep_unknown=True`
-keeps such fields, False drops them, and the default None drops them with a warning.
+A stored field that the model lacks is "unknown". When a row is read and written back, such fields are
+kept, unless the table has `keep_unknown=False`. tests/client/typed/test_unknown_fields.py covers nested ones.
 
 Each test runs on every kind of store `db` (see conftest.py). `name` is a name that no other test uses.
 `@covers` lists the public methods that a test specifies.
@@ -16,7 +16,7 @@ import pydantic
 import pytest
 
 from neumann import Put, one_of
-from neumann.errors import BadInput, ModelMismatch
+from neumann.errors import BadInput, ConditionFailed, ModelMismatch
 from tests.contract import covers
 
 # The field "plan" is unknown to `OldUser`. No warning may reveal its value.
@@ -43,17 +43,19 @@ def warned_fields(caplog, *fields):
 
 @covers("TransactionTable.update", "TransactionTable.get_many", "TransactionTable.count")
 @pytest.mark.parametrize("keep_unknown", [True, False, None])
-def test_a_write_after_a_read_follows_keep_unknown(db, name, caplog, keep_unknown):
+def test_a_write_after_a_read_follows_keep_unknown(db, name, keep_unknown):
+    """Bug: the default dropped the field, and a conditional put always did."""
     # Each of these rows is named after the way in which it is read before it is written.
-    read_keys = ["update", "tx.update", "get", "get_many", "scan", "find", "untyped"]
-    db.batch([Put(name, key, USER_WITH_PLAN) for key in (*read_keys, "unread", "deleted")])
-    db.table(name, OldUser, keep_unknown=keep_unknown).update("update", rename)
-    db.table(name, OldUser)  # Opening the table without the option leaves the setting as it is.
+    read_keys = ["update", "if_revision", "tx.update", "get", "get_many", "scan", "find", "untyped"]
+    revision = db.batch([Put(name, key, USER_WITH_PLAN) for key in (*read_keys, "unread", "deleted")])
+    table = db.table(name, OldUser, keep_unknown=keep_unknown)
+    table.update("update", rename)
+    table.put("if_revision", OldUser("Ann"), if_revision=revision)
 
     def edit(tx):
         list(tx.scan(name, prefix="untyped"))
         users = tx.table(name, OldUser)
-        assert users.count({"name": one_of(["ann"])}) == 8  # One of the nine is already renamed.
+        assert users.count({"name": one_of(["ann"])}) == 8  # Two of the ten are already renamed.
         assert users.update("tx.update", rename) == OldUser("Ann")
 
         users.get("deleted")
@@ -69,22 +71,20 @@ def test_a_write_after_a_read_follows_keep_unknown(db, name, caplog, keep_unknow
     db.transact(edit)
 
     assert {row.value["name"] for row in db.scan(name)} == {"Ann"}
-    assert {row.key for row in db.find(name, {"plan": "secret"})} == set(read_keys if keep_unknown else ())
-    assert warned_fields(caplog, "plan") == (["plan"] if keep_unknown is None else [])
+    keys_with_plan = {row.key for row in db.find(name, {"plan": "secret"})}
+    assert keys_with_plan == (set() if keep_unknown is False else set(read_keys))
 
 
 @pytest.mark.parametrize("read_method", ["scan", "find"])
-@pytest.mark.parametrize("keep_unknown", [True, None])
-def test_a_table_can_be_opened_after_its_rows_were_read(db, name, caplog, read_method, keep_unknown):
+def test_a_table_can_be_opened_after_its_rows_were_read(db, name, read_method):
     def edit(tx):
         for row in getattr(tx, read_method)(name):
-            tx.table(name, OldUser, keep_unknown=keep_unknown).put(row.key, OldUser("Ann"))
+            tx.table(name, OldUser).put(row.key, OldUser("Ann"))
 
     db.put(name, "a", USER_WITH_PLAN)
     db.transact(edit)
 
-    assert ("plan" in db.get(name, "a").value) == bool(keep_unknown)
-    assert warned_fields(caplog, "plan") == ([] if keep_unknown else ["plan"])
+    assert db.get(name, "a").value == USER_WITH_PLAN | {"name": "Ann"}
 
 
 def test_a_long_scan_keeps_the_fields_or_refuses_the_put(db, name):
@@ -94,7 +94,7 @@ def test_a_long_scan_keeps_the_fields_or_refuses_the_put(db, name):
         for _ in range(90):  # 90 times 100 kB exceeds that limit.
             list(tx.scan(name, prefix="large"))
         [row] = tx.scan(name, prefix="a")
-        tx.table(name, OldUser, keep_unknown=True).put(row.key, OldUser("Ann"))
+        tx.table(name, OldUser).put(row.key, OldUser("Ann"))
 
     db.batch([Put(name, "a", USER_WITH_PLAN), Put(name, "large", {"name": 100_000 * "x"})])
 
@@ -110,13 +110,86 @@ def test_a_long_scan_keeps_the_fields_or_refuses_the_put(db, name):
 
 def test_a_transaction_can_override_keep_unknown(db, name):
     db.put(name, "a", USER_WITH_PLAN)
-    db.table(name, OldUser, keep_unknown=True)
+    db.table(name, OldUser)
 
     db.transact(lambda tx: tx.table(name, OldUser, keep_unknown=False).update("a", rename))
     assert db.get(name, "a").value == {"name": "Ann"}
 
     with pytest.raises(BadInput):
         db.table(name, OldUser, keep_unknown="no")
+
+
+def test_a_backfill_ends_when_the_table_is_opened_again(db, name):
+    db.put(name, "a", USER_WITH_PLAN)
+    db.table(name, OldUser, keep_unknown=False)
+    db.table(name, OldUser)
+
+    db.transact(lambda tx: tx.table(name, OldUser).update("a", rename))
+
+    assert db.get(name, "a").value == USER_WITH_PLAN | {"name": "Ann"}
+
+
+@dataclass
+class Team:
+    members: list[OldUser]
+    notes: str = ""
+
+
+def test_a_transaction_keeps_the_fields_of_an_item_that_it_changes_in_place(db, name):
+    def edit(tx):
+        teams = tx.table(name, Team)
+        team = teams.get("a").value
+        teams.get("a")
+        for new_name in ("Anna", "Ann"):
+            team.members[0].name = new_name
+            teams.put("a", team)
+
+    db.put(name, "a", {"members": [USER_WITH_PLAN]})
+    db.transact(edit)
+
+    assert db.get(name, "a").value["members"] == [USER_WITH_PLAN | {"name": "Ann"}]
+
+
+def test_a_long_scan_keeps_nested_fields(db, name):
+    def edit(tx):
+        teams = tx.table(name, Team)
+        for _ in range(90):  # 90 times 100 kB exceeds what a transaction remembers of complete rows.
+            list(tx.scan(name, prefix="large"))
+        list(tx.scan(name, prefix="a"))
+        teams.put("a", Team([OldUser("ann")], "new"))
+
+    db.put(name, "a", {"members": [USER_WITH_PLAN]})
+    db.put(name, "large", {"members": [], "notes": 100_000 * "x"})
+    db.transact(edit)
+
+    assert db.get(name, "a").value == {"members": [USER_WITH_PLAN], "notes": "new"}
+
+
+def test_a_conditional_put_keeps_an_unchanged_item_and_refuses_a_changed_one(db, name):
+    teams = db.table(name, Team)
+    first = db.put(name, "a", {"members": [USER_WITH_PLAN]})
+
+    second = teams.put("a", Team([OldUser("bob"), OldUser("ann")]), if_revision=first)
+    with pytest.raises(ModelMismatch):
+        teams.put("a", Team([OldUser("Ann")]), if_revision=second)
+    with pytest.raises(ConditionFailed):
+        teams.put("a", Team([OldUser("Ann")]), if_revision=first)
+
+    assert db.get(name, "a").value["members"] == [{"name": "bob"}, USER_WITH_PLAN]
+
+
+def test_only_a_stored_row_that_does_not_fit_is_the_fault_of_the_server(db, name):
+    """Bug: a row of a newer model gave the status 400, which blames the application's own caller."""
+    users = db.table(name, OldUser)
+    db.put(name, "a", {"name": 7})
+
+    with pytest.raises(ModelMismatch) as of_row:
+        users.get("a")
+    with pytest.raises(ModelMismatch) as of_value:
+        users.put("a", OldUser(7))
+
+    assert of_row.value.http_status == 500
+    assert of_value.value.http_status == 400
 
 
 class Aliased(pydantic.BaseModel):
@@ -145,15 +218,14 @@ class Migrating(pydantic.BaseModel):
 def test_what_the_model_reads_is_not_unknown(db, name):
     db.batch([Put(name, key, USER_WITH_PLAN) for key in "abc"])
 
-    db.table(name, Aliased, keep_unknown=True).update("a", lambda user: user)
-    db.table(name, AllowsExtra, keep_unknown=True).update("b", lambda user: AllowsExtra(name=user.name))
-    with pytest.raises(ModelMismatch):
-        db.table(name, Migrating, keep_unknown=True).update("c", lambda user: Migrating(tier="free"))
+    db.table(name, Aliased).update("a", lambda user: user)
+    db.table(name, AllowsExtra).update("b", lambda user: AllowsExtra(name=user.name))
+    db.table(name, Migrating).update("c", lambda user: Migrating(tier="free"))
 
     assert [row.value for row in db.scan(name)] == [
         {"name": "ann", "tier": "secret"},
         {"name": "ann"},
-        USER_WITH_PLAN,
+        {"name": "ann", "tier": "free"},
     ]
 
 
@@ -184,7 +256,7 @@ def test_a_default_that_differs_at_every_read_is_reported_once(db, name, caplog,
     varying_fields = ["devices.token", "since", "token"]
     db.batch([Put(name, key, {"devices": [{}], "by": str(uuid4())}) for key in ("old", "backfilled")])
 
-    users = db.table(name, model, keep_unknown=True)
+    users = db.table(name, model)
 
     # A write stores the generated values, so this row reads the same each time.
     assert users.update("backfilled", lambda user: user) == users.get("backfilled").value

@@ -17,6 +17,7 @@ from neumann import Put, one_of
 from neumann.errors import BadInput, LockLost, RefusedByState
 from neumann.format.command import EXPIRY_TABLE, expiry_key
 from tests.contract import covers
+from tests.support.outside import as_another_client
 
 
 @pytest.fixture(autouse=True)
@@ -40,7 +41,8 @@ def test_only_a_transaction_sees_its_writes_before_the_commit(db, name):
         tx.put(name, "c", tx.get(name, "a").value)
         tx.delete(name, "a")
         assert tx.get(name, "a") is None
-        assert values_by_key(db.scan(name)) == {"a": 1, "b": 2}
+        with as_another_client():
+            assert values_by_key(db.scan(name)) == {"a": 1, "b": 2}
         return values_by_key(tx.scan(name))
 
     assert db.transact(move) == values_by_key(db.scan(name)) == {"b": 2, "c": 1}
@@ -58,7 +60,8 @@ def test_a_transaction_runs_again_if_what_it_read_has_changed(db, name, changed_
         if changed_key == "range/new":
             rows += tx.scan(name, prefix="range/")
         if not totals:  # the first run
-            db.batch([Put(name, changed_key, 1), Put(name, "last", 1)])
+            with as_another_client():
+                db.batch([Put(name, changed_key, 1), Put(name, "last", 1)])
         rows.append(tx.get(name, "last"))
         totals.append(sum(row.value for row in rows if row))
         if also_writes:
@@ -77,7 +80,8 @@ def test_a_scan_inside_the_range_of_another_hides_no_conflict(db, name):
         counts.append(len(list(tx.scan(name, start="a", stop="z"))))
         assert not list(tx.scan(name, start="b", stop="c"))
         if len(counts) == 1:
-            db.put(name, "m", 0)
+            with as_another_client():
+                db.put(name, "m", 0)
         tx.put(name, "z", counts[-1])
 
     db.transact(count)
@@ -138,7 +142,8 @@ def test_a_typed_find_runs_again_after_a_matching_insert(db, name):
         orders.put("own", Order(Decimal(10)))
         pages.append(list(orders.find({"status": "new"}, order_by="total")))
         if len(pages) == 1:
-            db.put(name, "other", {"total": "9.0"})
+            with as_another_client():
+                db.put(name, "other", {"total": "9.0"})
         # Continue after the first row: in the second run, that is "other".
         return list(values_by_key(orders.find({"status": "new"}, order_by="total", after=pages[-1][0])))
 
@@ -154,8 +159,9 @@ def test_a_reader_finishes_on_a_view_even_after_its_timeout(db, name):
 
     def report(tx):
         runs.append(tx.get(name, "a").value)
-        db.batch([Put(name, key, {"run": len(runs)}) for key in "ab"])
-        db.get(name, "b")  # A shared store now has the newer row in its cache.
+        with as_another_client():
+            db.batch([Put(name, key, {"run": len(runs)}) for key in "ab"])
+            db.get(name, "b")  # A shared store now has the newer row in its cache.
         assert tx.get(name, "absent") is None
         return tx.get(name, "b").value, values_by_key(tx.scan(name)), values_by_key(tx.find(name, runs[-1]))
 
@@ -181,7 +187,8 @@ def test_a_run_that_loops_on_inconsistent_reads_is_stopped_and_never_commits(db,
             while folder != "root":
                 folder = tx.get(name, folder).value
                 if moves:
-                    db.batch(moves.pop())
+                    with as_another_client():
+                        db.batch(moves.pop())
         return folder
 
     assert db.transact(walk) == "root"
@@ -231,7 +238,8 @@ def test_one_of_conflicts_only_with_its_values(db, name, inserted_team, counts_b
     def count(tx):
         seen.append(tx.count(name, {"team": one_of([1, 3])}))
         if len(seen) == 1:
-            db.put(name, "b", {"team": inserted_team})
+            with as_another_client():
+                db.put(name, "b", {"team": inserted_team})
         tx.put(name, "total", seen[-1])
 
     db.transact(count)
@@ -251,7 +259,7 @@ def test_updates_treat_an_expiry_as_those_of_the_store_do(db, name):
             tx.increment(name, key, expires_in=900)
             tx.increment(name, key, expires_in=1)
         tx.update(name, "kept", str, keep_expiry=True)
-        tx.update(name, "dropped", str)
+        tx.update(name, "dropped", str, keep_expiry=False)
 
     db.transact(change)
 
@@ -267,3 +275,37 @@ def test_updates_treat_an_expiry_as_those_of_the_store_do(db, name):
         "new": (900, None),
         "again": (900, None),
     }
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_an_update_of_an_expiring_row_must_say_what_becomes_of_its_expiry(db, name, in_transaction):
+    """Bug: it silently made the row permanent."""
+
+    def update(key, **options):
+        if in_transaction:
+            return db.transact(lambda tx: tx.update(name, key, lambda old: old + 1, **options))
+        return db.update(name, key, lambda old: old + 1, **options)
+
+    db.batch([Put(name, key, 0, expires_in=500) for key in ("session", "confirmed", "rewritten")])
+    db.put(name, "rewritten", 0)
+
+    assert update("session", keep_expiry=True) == 1
+    with pytest.raises(BadInput):
+        update("session")
+    assert db.get(name, "session").value == 1
+
+    # These two rows have become permanent, although their expiry records are still there.
+    assert update("confirmed", keep_expiry=False) == 1
+    assert update("confirmed") == 2
+    assert update("rewritten") == 1
+
+
+def test_an_update_does_not_end_the_expiry_of_an_earlier_put_in_its_transaction(db, name):
+    def log_in(tx):
+        tx.put(name, "session", 0, expires_in=500)
+        tx.update(name, "session", lambda old: old + 1)
+
+    with pytest.raises(BadInput):
+        db.transact(log_in)
+
+    assert db.get(name, "session") is None

@@ -13,6 +13,7 @@ import pytest
 import neumann
 from neumann.errors import NeumannError
 from tests.support.open_files import deleted_table_files
+from tests.support.outside import as_another_client
 
 pytestmark = pytest.mark.integration
 ROWS = 300
@@ -67,7 +68,8 @@ async def transaction(db):
     async def conflict_once(tx):
         attempts.append(await tx.get("t", "1"))
         if len(attempts) == 1:
-            await db.put("t", "1", {"n": -1})
+            with as_another_client():
+                await db.put("t", "1", {"n": -1})
         tx.put("t", "2", {"n": -2})
 
     await db.transact(conflict_once)

@@ -37,7 +37,7 @@ class Welcome:
 
 
 db = neumann.open(os.environ["DATA_DIR"], shared=True)
-users = db.table("users", User, keep_unknown=True)
+users = db.table("users", User)
 
 
 @asynccontextmanager

@@ -8,8 +8,9 @@ from __future__ import annotations
 from neumann.client.row_cache import Version
 from neumann.client.rows import Row
 from neumann.client.transport import Address
-from neumann.client.typed.evolution import unknown_fields
+from neumann.client.typed.models import Origins
 from neumann.client.typed.opened import OpenedTables
+from neumann.client.typed.unknown_fields import trace_stored
 from neumann.errors import BadInput
 
 _ITERATED_BYTES_MAX = 8 * 2**20
@@ -23,10 +24,12 @@ class SeenRows:
 
     Attributes:
         versions: The rows by table and key, without the transaction's later writes.
+        origins: Where the unknown fields belong in the instances that the function has got.
     """
 
     def __init__(self, opened: OpenedTables) -> None:
         self.versions: dict[Address, Version] = {}
+        self.origins: Origins = {}
         self._opened = opened
         self._models: dict[str, set[type]] = {}
         self._iterated_bytes = 0
@@ -62,4 +65,4 @@ class SeenRows:
             )
 
     def _has_unknown_fields(self, row: Row) -> bool:
-        return any(unknown_fields(model, row.value) for model in self.models(row.table))
+        return any(trace_stored(model, row.value) for model in self.models(row.table))

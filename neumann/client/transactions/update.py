@@ -21,17 +21,30 @@ class BufferedUpdate(BaseUpdate):
     """
 
     def __init__(
-        self, attempt: Attempt, table: str, key: str, keep_expiry: bool, expires_in: float | None = None
+        self,
+        attempt: Attempt,
+        table: str,
+        key: str,
+        keep_expiry: bool | None,
+        expires_in: float | None = None,
     ) -> None:
         super().__init__(table, key, keep_expiry, expires_in)
         self._attempt = attempt
 
     async def read(self) -> None:
-        """Read the row, and also its expiry record if the expiry is to be kept."""
-        row = await self._attempt.get(self.table, self.key)
-        if row is not None and row.revision and self._record_key:  # A buffered put has revision 0.
-            await self._attempt.get(EXPIRY_TABLE, self._record_key)
-            self._record = self._attempt.reads[EXPIRY_TABLE, self._record_key]
+        """Read the row, and also its expiry record unless the expiry is to end."""
+        attempt = self._attempt
+        row = await attempt.get(self.table, self.key)
+        if row is None or not row.revision or not self._record_key:  # A buffered put has revision 0.
+            return
+
+        if self._refuses_expiring:
+            # This read is no condition of the commit, or a batch would hold only half as many updates.
+            read = attempt.transport.read(EXPIRY_TABLE, self._record_key, stale=False)
+            self._record = await attempt.fetch(read)
+        else:
+            await attempt.get(EXPIRY_TABLE, self._record_key)
+            self._record = attempt.reads[EXPIRY_TABLE, self._record_key]
 
     def apply(self, function: Callable[[Any], T]) -> T:
         """Buffer `function(value)` as the row's new value, and return it."""
@@ -43,5 +56,6 @@ class BufferedUpdate(BaseUpdate):
         # If the transaction has already put this row, the expiry to keep is that of its put.
         own_write = attempt.writes.get((self.table, self.key))
         expiry = own_write.expiry if own_write and row and self._record_key else self._expiry()
+        self._check_expiry_allowed(expiry)
         attempt.write(self.table, self.key, Write(self._pack(value), expiry))
         return value

@@ -6,7 +6,8 @@ that runs when an instance is created, such as a validator or `__post_init__`.
 tables.py         the API
 models.py         the `Codec`, which converts values with the parts below
 opened.py         the tables that a store has opened, for its transactions and SQL
-evolution.py      rows that were written with another version of the model
+evolution.py      rows that lack a field of the model
+unknown_fields.py keeps the stored fields that the model lacks
 schema.py         the fields of a model, whichever library defines it
 convert.py        instances to plain values and back, with aliases
 dates.py          subclasses of `datetime` and `date`

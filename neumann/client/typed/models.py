@@ -1,12 +1,14 @@
 """Converts between the instances of a dataclass or a pydantic model and the plain maps that rows hold.
 
 `Codec` converts single values, for queues and tables. Rows carry no class names, so it reads back each value
-that it encodes, and refuses one that would change. `TableCodec` adds what only a table needs.
+that it encodes, and refuses one that would change. `TableCodec` adds what only a table needs, and
+`TransactionCodec` what a table needs in a transaction.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
@@ -15,13 +17,25 @@ import msgpack
 from neumann.client.arguments import call_plain, text
 from neumann.client.find import build_search
 from neumann.client.rows import Row, row_item
-from neumann.client.typed import compare, convert, evolution, failures, schema, search, stored_values
+from neumann.client.typed import (
+    compare,
+    convert,
+    evolution,
+    failures,
+    schema,
+    search,
+    stored_values,
+    unknown_fields,
+)
+from neumann.client.typed.unknown_fields import Carried, Origin
 from neumann.client.warnings import Warnings
 from neumann.errors import BadInput, ModelMismatch
 from neumann.format.command import unpack_value
 from neumann.format.search import Search
 
 M = TypeVar("M")
+_SERVER_FAULT = 500
+"""The HTTP status if a stored row causes a ModelMismatch. The application's own caller is not to blame."""
 
 # Remedies of ModelMismatch.
 _KEEP_TYPE = (
@@ -31,12 +45,12 @@ _KEEP_VALUE = "assign a value that the model's validators and serializers leave 
 _DEFINE_ONCE = (
     "define the class in an imported module, because a notebook or Streamlit defines it again at each run"
 )
-
-# Warnings about rows of another version of the model (evolution.py).
-_DROPPED = (
-    "a write to %s drops the stored field %.80r, which %s lacks; "
-    "pass keep_unknown=True to db.table to keep such fields, or keep_unknown=False to drop them"
+_CHANGE_IN_PLACE = (
+    "change the item in place inside update or transact, or remove it and add the new one in two writes; "
+    "to drop such fields, pass keep_unknown=False to db.table"
 )
+
+# The warning about rows of an older version of the model (evolution.py).
 _UNSTABLE = (
     "a row of %s lacks the field %s, and its default factory gives it another value at every read; "
     "store one with table.update(key, lambda value: value, keep_expiry=True) for each row"
@@ -80,26 +94,17 @@ class Codec(Generic[M]):
             given = model.__name__ if isinstance(model, type) else f"an instance of {type(model).__name__}"
             raise BadInput(f"the model must be a dataclass or a pydantic model, not {given}")
 
-    def encode(self, key: str, value: M, kept: dict[Any, Any] | None = None) -> Any:
-        """Return the plain form of a value. Raises ModelMismatch unless `decode` would return the same value.
-
-        `kept` holds stored fields that the model lacks, which are added to the result.
-        """
+    def encode(self, key: str, value: M) -> Any:
+        """Return the plain form of a value. Raises ModelMismatch unless `decode` would return that value."""
         if not isinstance(value, self.model):
             raise self._wrong_class_error(key, type(value))
 
         try:
-            plain = convert.dump(value)
-            if kept:
-                plain |= {name: item for name, item in kept.items() if name not in plain}
-            packed = msgpack.packb(plain)
+            packed = msgpack.packb(convert.dump(value))
             difference = compare.difference(value, stored_values.read(self.model, unpack_value(packed)))
         except Exception as error:
             cause = failures.describe(self.model, error)
         else:
-            if difference and kept:
-                self.encode(key, value)  # Unless this raises, the kept fields are the cause.
-                raise self._kept_fields_error(key)
             if difference:
                 raise self._round_trip_error(key, difference)
             return unpack_value(packed)
@@ -113,7 +118,10 @@ class Codec(Generic[M]):
             cause = failures.describe(self.model, error)
         else:
             return value
-        raise self._mismatch("the row", key, cause)
+
+        mismatch = self._mismatch("the row", key, cause)
+        mismatch.http_status = _SERVER_FAULT
+        raise mismatch
 
     def _wrong_class_error(self, key: str, cls: type) -> ModelMismatch:
         """Build the error for a value that is not an instance of the model."""
@@ -124,11 +132,6 @@ class Codec(Generic[M]):
             remedy = _DEFINE_ONCE
         elif cls.__name__ == self.model.__name__:
             cause = f"it is a {_full_name(cls)}, not a {_full_name(self.model)}"
-        return self._mismatch("the value for", key, cause, remedy)
-
-    def _kept_fields_error(self, key: str) -> ModelMismatch:
-        cause = "the model reads a stored field that it does not declare, which would change the value"
-        remedy = "declare it as an alias, or pass keep_unknown=False"
         return self._mismatch("the value for", key, cause, remedy)
 
     def _round_trip_error(self, key: str, difference: compare.Difference) -> ModelMismatch:
@@ -161,15 +164,14 @@ def _full_name(cls: type) -> str:
 class TableCodec(Codec[M]):
     """A codec that also converts rows and searches, and handles the rows of other versions of the model.
 
-    `keep_unknown` decides what `encode_over` does with stored fields that the model lacks: True keeps them,
-    False drops them, and None drops them with a warning.
+    With `keep_unknown=False`, a value that replaces a row drops the stored fields that the model lacks.
     """
 
     def __init__(self, table: str, model: type[M], keep_unknown: bool | None, warnings: Warnings) -> None:
         super().__init__(table, model)
         if keep_unknown is not None and type(keep_unknown) is not bool:
             raise BadInput(f"keep_unknown must be True or False, not {keep_unknown!r:.40}")
-        self.keep_unknown = keep_unknown
+        self.keep_unknown = keep_unknown is not False
         self._warnings = warnings
 
     def row(self, row: Row) -> TypedRow[M]:
@@ -230,16 +232,98 @@ class TableCodec(Codec[M]):
 
         def update(plain: Any) -> Any:
             old = None if plain is None else self.decode(key, plain)
-            return self.encode_over(key, call_plain(function, old), plain)
+            # Trace it first, because the function may change it in place.
+            origin = unknown_fields.trace(old, plain) if self.keep_unknown and old is not None else None
+            return self._encode_with(origin, key, call_plain(function, old))
 
         return update
 
     def encode_over(self, key: str, value: M, stored: Any) -> Any:
         """Encode a value that replaces a stored one, which may have fields that the model lacks."""
-        unknown = evolution.unknown_fields(self.model, stored)
-        plain = self.encode(key, value, unknown if self.keep_unknown else None)
-        if self.keep_unknown is None:
-            for name in unknown:
-                if not isinstance(plain, dict) or name not in plain:  # A serializer may write other names.
-                    self._warnings.once(_DROPPED, self.table, name, self.model.__name__)
+        if stored is None or not self.keep_unknown:
+            return self.encode(key, value)
+        return self._encode_with(unknown_fields.trace_stored(self.model, stored), key, value)
+
+    def _encode_with(self, origin: Origin | None, key: str, value: M) -> Any:
+        """Encode a value, and add the unknown fields of its origin."""
+        plain = self.encode(key, value)
+        if origin is None:
+            return plain
+
+        try:
+            carried = unknown_fields.carry(origin, value, plain)
+        except unknown_fields.UnmatchedItem:
+            raise self._unmatched_item_error(key) from None
+        if self._try_to_add(carried, value, plain):
+            return plain
+
+        # A validator reads some of these fields, as the old form of others. They would undo the change.
+        by_field: dict[object, list[Carried]] = {}
+        for field in carried:
+            by_field.setdefault((field.cls, field.name), []).append(field)
+        for fields in by_field.values():
+            self._try_to_add(fields, value, plain)
         return plain
+
+    def _try_to_add(self, fields: list[Carried], value: M, plain: Any) -> bool:
+        """Add unknown fields to `plain` if it is then still read as `value`, and return whether it is."""
+        for field in fields:
+            field.holder[field.name] = field.value
+
+        with suppress(Exception):  # A validator may reject the old form of a field beside the new one.
+            read = stored_values.read(self.model, unpack_value(msgpack.packb(plain)))
+            if compare.difference(value, read) is None:
+                return True
+
+        for field in fields:
+            del field.holder[field.name]
+        return False
+
+    def _unmatched_item_error(self, key: str) -> ModelMismatch:
+        mismatch = ModelMismatch(
+            f"{self.table}/{key} was not changed, because the write replaces an item of a list, "
+            f"and would lose its stored fields that {self.model.__name__} lacks",
+            remedy=_CHANGE_IN_PLACE,
+            detail={"table": self.table, "key": key},
+        )
+        mismatch.http_status = _SERVER_FAULT
+        return mismatch
+
+
+Origins = dict[tuple[str, str, type, bytes], list[Origin]]
+"""The origins of the instances that a transaction has read or put, by table, key, model and packed value."""
+
+
+class TransactionCodec(TableCodec[M]):
+    """The codec of a table in a transaction, which remembers the instances that its function has got.
+
+    So a `put` recognizes an item of a list that was changed in place, as `update` does.
+    """
+
+    def __init__(
+        self, table: str, model: type[M], keep_unknown: bool | None, warnings: Warnings, origins: Origins
+    ) -> None:
+        super().__init__(table, model, keep_unknown, warnings)
+        self._origins = origins
+
+    def row(self, row: Row) -> TypedRow[M]:
+        typed = super().row(row)
+        self._remember(row.key, typed.value, row.value)
+        return typed
+
+    def encode_over(self, key: str, value: M, stored: Any) -> Any:
+        origins = self._origins.get((self.table, key, self.model, msgpack.packb(stored)))
+        if not origins or not self.keep_unknown:
+            return super().encode_over(key, value, stored)
+
+        # If the row was read several times, prefer the read that returned this instance.
+        origin = next((origin for origin in reversed(origins) if origin.part is value), origins[-1])
+        plain = self._encode_with(origin, key, value)
+        self._remember(key, value, plain)  # The function may change it further, and put it again.
+        return plain
+
+    def _remember(self, key: str, value: M, stored: Any) -> None:
+        if not self.keep_unknown or not schema.traits(self.model).has_nested_models:
+            return
+        if origin := unknown_fields.trace(value, stored):
+            self._origins.setdefault((self.table, key, self.model, msgpack.packb(stored)), []).append(origin)

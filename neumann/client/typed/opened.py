@@ -30,23 +30,21 @@ class OpenedTables:
         self._models: dict[str, dict[tuple[str, ...], type]] = {}
         # SQL ignores case, so one case-folded name can refer to several tables.
         self._names_by_fold: dict[str, set[str]] = {}
-        # By `_identity`. The key `(table,)` has the last setting with any model.
-        self._keep_unknown: dict[tuple[str, ...], bool] = {}
+        self._keep_unknown: dict[tuple[str, ...], bool] = {}  # By `_identity`.
 
     def add(self, table: str, model: type, keep_unknown: bool | None) -> None:
         identity = _identity(table, model)
         if table not in self._models:
             self._names_by_fold.setdefault(fold(table), set()).add(table)
         self._models.setdefault(table, {})[identity] = model
-        if keep_unknown is not None:
-            self._keep_unknown[identity] = self._keep_unknown[(table,)] = keep_unknown
+        self._keep_unknown[identity] = keep_unknown is not False
 
     def models(self, table: str) -> list[type]:
         return list(self._models.get(table, {}).values())
 
-    def keep_unknown(self, table: str, model: type) -> bool | None:
-        """Return the `keep_unknown` last given for the table with this model, or else with any model."""
-        return self._keep_unknown.get(_identity(table, model), self._keep_unknown.get((table,)))
+    def keep_unknown(self, table: str, model: type) -> bool:
+        """Return False if the table was last opened with this model to drop the fields that it lacks."""
+        return self._keep_unknown.get(_identity(table, model), True)
 
     def fields_for(self, sql: str) -> dict[str, list[str]]:
         """Return the stored fields of each table that a statement may name."""

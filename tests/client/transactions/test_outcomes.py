@@ -15,6 +15,7 @@ from tests.campaigns.transactions import scenario
 from tests.campaigns.transactions.client import SimClient
 from tests.sim.keeping import form
 from tests.sim.world import World
+from tests.support.outside import as_another_client
 
 pytestmark = pytest.mark.integration
 
@@ -97,7 +98,8 @@ def test_the_functions_own_unavailable_does_not_rest_on_inconsistent_reads():
         async def choose(tx):
             if await tx.get("servers", "a"):
                 return "a"
-            await db.batch([Delete("servers", "b"), Put("servers", "a", "up")])
+            with as_another_client():
+                await db.batch([Delete("servers", "b"), Put("servers", "a", "up")])
             if await tx.get("servers", "b"):
                 return "b"
             raise Unavailable("no server is up")

@@ -1,7 +1,4 @@
-"""Pydantic models with deprecated fields, their own `__init__` or their own `model_validate`.
-
-A warning about a model is logged once in a process, so each test defines its own classes.
-"""
+"""Pydantic models with deprecated fields, their own `__init__` or their own `model_validate`."""
 
 from dataclasses import dataclass
 from datetime import date
@@ -24,12 +21,6 @@ def decode(model, plain):
 
 def round_trip(instance):
     return decode(type(instance), Codec("t", type(instance)).encode("k", instance))
-
-
-def warned_models(caplog):
-    """Return the name of the class in each warning that advises `populate_by_name`."""
-    records = [record for record in caplog.records if "populate_by_name=True" in record.getMessage()]
-    return [record.args[0].rpartition(".")[2] for record in records]
 
 
 def test_a_deprecated_field_is_stored_without_a_warning():
@@ -64,11 +55,10 @@ def test_a_deprecated_field_is_restored_after_a_validator():
 
 
 @pytest.mark.parametrize("extra", ["ignore", "allow"])
-def test_an_init_that_misses_an_aliased_field_causes_one_warning(caplog, extra):
-    """Bug: the `__init__` saw the default, so a derived value was silently wrong."""
+def test_an_init_sees_the_stored_value_of_an_aliased_field_or_the_row_is_refused(extra):
+    """Bug: the `__init__` saw the default, so a derived value was wrong."""
 
     class Plan(pydantic.BaseModel, alias_generator=to_camel, extra=extra):
-        __qualname__ = f"{extra}.Plan"
         seat_count: int = 1
         _price: int = 0
 
@@ -80,15 +70,15 @@ def test_an_init_that_misses_an_aliased_field_causes_one_warning(caplog, extra):
         pass
 
     assert decode(CuredPlan, {"seat_count": 25})._price == 250
-    decode(Plan, {})
-    assert warned_models(caplog) == []
+    assert decode(Plan, {})._price == 10
+    if extra == "ignore":
+        assert decode(Plan, {"seat_count": 25})._price == 250
+    else:
+        with pytest.raises(ModelMismatch, match="populate_by_name=True"):
+            decode(Plan, {"seat_count": 25})
 
-    decode(Plan, {"seat_count": 25})
-    decode(Plan, {"seat_count": 26})
-    assert warned_models(caplog) == ["Plan"]
 
-
-def test_the_warning_names_a_nested_model_and_explains_a_refused_row(caplog):
+def test_the_init_of_an_outer_model_sees_the_aliased_fields_inside_it():
     class Seats(pydantic.BaseModel, alias_generator=to_camel):
         seat_count: int = 1
 
@@ -98,19 +88,19 @@ def test_the_warning_names_a_nested_model_and_explains_a_refused_row(caplog):
     class Team(pydantic.BaseModel):
         seats: list[Seats] = []
         owner: Owner | None = None
+        _seat_count: int = 0
 
         def __init__(self, **fields):
             super().__init__(**fields)
+            self._seat_count = sum(seats.seat_count for seats in self.seats)
 
-    assert decode(Team, {"seats": [{"seat_count": 25}]}).seats[0].seat_count == 25
-    assert warned_models(caplog) == ["Seats"]
+    assert decode(Team, {"seats": [{"seat_count": 25}]})._seat_count == 25
 
-    with pytest.raises(ModelMismatch):
+    with pytest.raises(ModelMismatch, match=r"Owner .* populate_by_name=True"):
         decode(Team, {"owner": {"first_name": "Ada"}})
-    assert warned_models(caplog) == ["Seats", "Owner"]
 
 
-def test_an_init_that_renames_a_field_works_without_a_warning(caplog):
+def test_an_init_that_renames_a_field_works():
     class Person(pydantic.BaseModel):
         first_name: str = pydantic.Field(alias="firstName")
 
@@ -118,7 +108,6 @@ def test_an_init_that_renames_a_field_works_without_a_warning(caplog):
             super().__init__(firstName=fields.pop("first_name"), **fields)
 
     assert round_trip(Person(first_name="Ada")).first_name == "Ada"
-    assert warned_models(caplog) == []
 
 
 def test_model_validate_gets_only_the_arguments_that_it_accepts():
@@ -151,7 +140,7 @@ def test_a_dataclass_may_have_a_field_named_model_validate():
 
 
 @pytest.mark.integration
-def test_the_models_of_sqlmodel(caplog):
+def test_the_models_of_sqlmodel():
     """Bug: every put was refused, because SQLModel's `model_validate` has no `by_name`."""
     from sqlmodel import Field, SQLModel
 
@@ -176,7 +165,5 @@ def test_the_models_of_sqlmodel(caplog):
     order = Order(customers=[Customer(**ann)])
     for instance in (Customer(**ann), StoredCustomer(id=1, **ann), order, Cured(seatCount=25)):
         assert round_trip(instance).model_dump() == instance.model_dump()
-    assert warned_models(caplog) == []
 
     assert round_trip(Aliased(seatCount=25)).seat_count == 25
-    assert warned_models(caplog) == ["Aliased"]

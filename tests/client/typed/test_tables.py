@@ -122,7 +122,7 @@ def test_only_an_expiry_that_the_row_still_has_is_kept(db):
     for name in ("kept", "updated", "rewritten", "extended"):
         revision = db.put("expiring", name, 0, expires_in=3)
     db.batch([neumann.Extend("expiring", "extended", revision, 600)])
-    db.update("expiring", "updated", lambda n: n + 1)
+    db.update("expiring", "updated", lambda n: n + 1, keep_expiry=False)
     db.put("expiring", "rewritten", 0)
     db.put("expiring", "permanent", 0)
 
