@@ -154,8 +154,8 @@ def test_a_value_that_is_too_large_leaves_an_older_one_only_if_that_is_the_only_
 @pytest.mark.integration
 def test_the_cache_works_inside_a_transaction_of_its_store(cache):
     def work(tx):
-        cache.set("in a transaction", 1)
-        return cache.incr("in a transaction")
+        cache.set("inside", 1)
+        return cache.incr("inside")
 
     assert cache._db.transact(work) == 2
 

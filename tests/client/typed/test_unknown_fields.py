@@ -224,6 +224,8 @@ class Box(pydantic.BaseModel, Generic[T]):
     ],
 )
 def test_the_fields_are_kept_in_every_kind_of_container(annotation, stored):
+    """Bug: a model with a struct could not be written at all."""
+
     @dataclass
     class Holder:
         part: annotation
