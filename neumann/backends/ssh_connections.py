@@ -42,6 +42,10 @@ _OPTIONS = (
 _SHELL = 'exec env -i PATH="$PATH" LC_ALL=C sh'
 """Starts the remote shell without the account's variables, because some change what `ls` prints."""
 
+_UMASK = "umask g-w,o="
+"""Gives new files and directories the modes of a local repository, 640 and 750, or the account's stricter
+ones. Only `Shell.run` creates any."""
+
 _PAUSES_S = (0.5, 2.0)
 """The pause before each retry after a lost connection."""
 _HANDSHAKES_MAX = 4
@@ -92,7 +96,7 @@ class Shell:
         # The output passes through descriptor 3. The variable `e` collects the rest, which is then printed as
         # one line, the trailer.
         line = (
-            f'{{ e=$({{ {{ {script} ; }} 2>&1 >&3 3>&- </dev/null; echo " {token}=$?"; }} '
+            f'{_UMASK}; {{ e=$({{ {{ {script} ; }} 2>&1 >&3 3>&- </dev/null; echo " {token}=$?"; }} '
             f"| tail -c {_STDERR_BYTES_MAX}); }} 3>&1; "
             f"printf '\\n{token} '; printf '%s' \"$e\" | tr '\\n' ' '; echo\n"
         )

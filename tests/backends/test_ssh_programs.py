@@ -136,3 +136,18 @@ def test_a_refused_login_does_not_block_the_next_one(backend, install, login, tm
         backend.append("a", b"more", 1)
     backend.append("a", b"more", 1)
     assert backend.read("a").data == b"amore"
+
+
+@pytest.mark.parametrize(
+    ("umask", "modes"), [("022", (0o750, 0o640)), ("002", (0o750, 0o640)), ("077", (0o700, 0o600))]
+)
+def test_new_files_have_the_modes_of_a_local_repository(backend, install, login, tmp_path, umask, modes):
+    """Bug: they had those of the account's umask, so every user of the host could read the rows."""
+    install("ssh", f"umask {umask}; {login}")
+    directory = tmp_path / "repo/new"
+
+    backend.create("new/small", b"row")
+    backend.create("new/large", bytes(100_000))  # It does not fit into a command.
+
+    for name in ("small", "large"):
+        assert (directory.stat().st_mode & 0o777, (directory / name).stat().st_mode & 0o777) == modes
