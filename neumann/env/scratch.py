@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import shutil
 import tempfile
 import weakref
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import IO
 
 from neumann.env.files import naming_full_disk
 from neumann.env.parent_death import on_parent_death
 
+_PREFIX = "neumann-"
+_SUFFIX = ".removed-if-unlocked"
+"""Marks the directories of `scratch_directory`. Nobody would give this name to a directory of their own."""
 _MEMORY_BYTES = 32 * 1024 * 1024
 """The memory limit of a `Spool` that does not spill to disk, unless it `keeps_all`."""
 _PIECE_BYTES = 4 * 1024 * 1024
@@ -31,13 +35,51 @@ class _Directory(tempfile.TemporaryDirectory[str]):
             raise
 
 
-def scratch_directory() -> AbstractContextManager[str]:
-    """Create a private directory that is removed when the `with` block ends."""
+@contextmanager
+def scratch_directory() -> Iterator[str]:
+    """Create a private directory that is removed when the `with` block ends.
+
+    The directory is locked until then. If the process is killed, the next call by the same user removes it.
+    """
+    _remove_abandoned_directories()
+
     try:
-        return _Directory(prefix="neumann-", dir=_scratch_root())
+        directory = _Directory(_SUFFIX, _PREFIX, _scratch_root())
     except OSError as error:
         text = f"{error.strerror} (set TMPDIR to a writable directory with disk space for a copy of the data)"
         raise OSError(error.errno, text, _scratch_root()) from error
+
+    with _opened(directory.name) as descriptor, directory as path:
+        with suppress(OSError):  # On a file system without locks, no other process gets the lock either.
+            _lock(descriptor)
+        yield path
+
+
+def _remove_abandoned_directories() -> None:
+    """Remove this user's scratch directories that no process has locked. They may hold decrypted rows."""
+    for path in glob.glob(f"{glob.escape(_scratch_root())}/{_PREFIX}*{_SUFFIX}"):
+        with suppress(OSError), _opened(path) as descriptor:
+            # An empty directory may be so new that its process has not locked it yet.
+            if os.fstat(descriptor).st_uid == os.geteuid() and os.listdir(descriptor):
+                _lock(descriptor)
+                shutil.rmtree(path)
+
+
+def _lock(descriptor: int) -> None:
+    """Lock a directory until it is closed. Raises OSError if it is locked already."""
+    import fcntl  # Windows lacks it, and its client commands load this module too.
+
+    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+@contextmanager
+def _opened(directory: str) -> Iterator[int]:
+    """Open a directory for the `with` block, without following a link."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
 
 
 def scratch_file() -> IO[bytes]:

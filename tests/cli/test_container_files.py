@@ -30,6 +30,6 @@ def test_a_mounted_secret_needs_no_chmod(tmp_path, mode, warning_count):
 def test_unusable_temporary_space_names_the_variable(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path / "missing"))
 
-    with pytest.raises(OSError, match="TMPDIR") as raised:
-        scratch_directory()
+    with pytest.raises(OSError, match="TMPDIR") as raised, scratch_directory():
+        pass
     assert raised.value.filename == str(tmp_path / "missing")
