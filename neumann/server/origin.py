@@ -5,8 +5,9 @@ the page cannot read the response. But the browser names the request's origin in
 which pages cannot change. Programs and curl send neither header. The content type is no help, because
 `curl -d` sends that of a form.
 
-One gap remains: a page whose own name resolves to this machine (DNS rebinding) can read over plain HTTP,
-because a browser then sends neither header. A token or TLS prevents that.
+A page whose own name resolves to this machine (DNS rebinding) has the node's origin, so the host name of a
+browser's request is checked too. Over plain HTTP, such a page reads with neither header. Its browser still
+sends Accept-Language, which a page can change but not remove.
 """
 
 from __future__ import annotations
@@ -29,14 +30,14 @@ def check_origin(method: str, headers: Mapping[str, str], config: Config | None)
     With DNS rebinding, a page on another domain counts as the same origin, so the Host header is also checked
     against the host names in `config`. Pass None to skip that if a token is required, which no such page has.
     """
+    if not _is_from_browser(headers):
+        return
+
     site = headers.get("Sec-Fetch-Site")
     origin = headers.get("Origin")
     host = headers.get("Host", "").lower()
-    if site is None and origin is None:
-        return
-
     is_same_origin = (
-        site in _OWN_SITES if site is not None else origin in (f"http://{host}", f"https://{host}")
+        site in _OWN_SITES if site is not None else origin in (None, f"http://{host}", f"https://{host}")
     )
     is_link = method in ("GET", "HEAD") and headers.get("Sec-Fetch-Mode") == "navigate"
     if not is_same_origin and not is_link:
@@ -50,8 +51,15 @@ def check_origin(method: str, headers: Mapping[str, str], config: Config | None)
         raise Forbidden(
             f"browser request denied: {name!r:.80} is not a host name of this cluster",
             remedy="open the page by IP address or [node] advertise, or set [security] token_file; "
-            + _PROXY_REMEDY,
+            f"a program must not send Accept-Language; {_PROXY_REMEDY}",
         )
+
+
+def _is_from_browser(headers: Mapping[str, str]) -> bool:
+    if "Sec-Fetch-Site" in headers or "Origin" in headers:
+        return True
+    # The fetch of Node.js sends Accept-Language too, but with Sec-Fetch-Mode, which a page cannot add.
+    return "Accept-Language" in headers and "Sec-Fetch-Mode" not in headers
 
 
 def _cannot_be_rebound(name: str) -> bool:

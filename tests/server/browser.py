@@ -20,6 +20,8 @@ from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.support.programs import require
 
+REBOUND_NAME = "stranger.example"
+"""The browser resolves this name to loopback, as after DNS rebinding."""
 _FLAGS = (
     "--headless",
     "--disable-gpu",
@@ -29,6 +31,7 @@ _FLAGS = (
     "--disable-component-update",
     "--disable-sync",
     "--disable-dev-shm-usage",
+    f"--host-resolver-rules=MAP {REBOUND_NAME} 127.0.0.1",
 )
 _WAIT_S = 90.0  # backups run at low priority, which is slow on a busy machine
 
@@ -100,6 +103,15 @@ class Browser:
             yield
         finally:
             self._request("POST", "/window/rect", rectangle)
+
+    @contextmanager
+    def ignoring_content_policy(self) -> Iterator[None]:
+        """Ignore the Content-Security-Policy of the pages that are opened in the block."""
+        self._devtools("Page.setBypassCSP", enabled=True)
+        try:
+            yield
+        finally:
+            self._devtools("Page.setBypassCSP", enabled=False)
 
     def run(self, script: str, *values: object) -> Any:
         """Run a JavaScript function body in the page, and return its result. A promise is awaited."""

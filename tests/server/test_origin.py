@@ -93,6 +93,17 @@ async def test_a_strangers_name_for_this_machine(node_config: Config, tmp_path: 
         await assert_status_by_host(web, port, {"any.name.example": 200})
 
 
+@pytest.mark.parametrize("language", ["en-US,en;q=0.9", "*", ""])
+async def test_a_strangers_name_reads_nothing_over_plain_http(web: Web, language: str) -> None:
+    """Bug: such a page sends neither Origin nor Sec-Fetch-Site with a GET, so it counted as a program."""
+    page = {"Host": "stranger.example:9090", "Accept-Language": language}
+
+    for name, reply in await replies_of_all_routes(web, page):
+        assert reply.status == 403, name
+
+    assert (await web.request("GET", "/kv", headers=page | {"Host": "10.0.0.1:9090"})).status == 200
+
+
 async def assert_status_by_host(web: Web, port: str, names: dict[str, int]) -> None:
     """Write as a page of the same origin under each host name, and assert the expected status."""
     for name, status in names.items():
@@ -122,6 +133,9 @@ async def test_programs_are_not_affected(web: Web) -> None:
     headers = {"Content-Type": "application/x-www-form-urlencoded", "Host": "any.name.example"}
     assert (await web.request("PUT", "/kv/t/k", b"1", headers=headers)).status == 200
     assert (await web.request("GET", "/kv/t/k", headers=headers)).body == 1
+
+    node_js = {"Host": "any.name.example", "Accept-Language": "*", "Sec-Fetch-Mode": "cors"}
+    assert (await web.request("GET", "/kv/t/k", headers=node_js)).body == 1
 
 
 async def test_every_response_is_safe_in_a_browser(web: Web) -> None:

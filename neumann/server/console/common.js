@@ -13,6 +13,7 @@ const UNITS = [
 const INVISIBLE = /[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]/g;
 
 let token = sessionStorage.getItem("neumann-token") ?? "";
+let hasLoaded = false; // whether any request of this page has succeeded
 let now = Date.now(); // the node's clock
 let status = {}; // the latest response of /admin/status
 let listing = null; // the latest response of /admin/backups
@@ -103,12 +104,22 @@ function fillTable(body, rows) {
   );
 }
 
+// Forgets all that the page has loaded, so that the next person to sign in does not see it. The new page is refused too,
+// and asks for a token.
+function forgetLoadedData() {
+  if (!hasLoaded) return;
+  document.body.replaceChildren(); // the reload may take a while
+  location.reload();
+}
+
 // Sends a GET to the node, or a POST if there is a `body`, and resolves to the JSON or text of the response. `reviver`
 // is for JSON.parse. An error response is thrown as an Error with `status` and `body`. Also sets `now`.
 async function request(path, body, reviver, signal) {
   const options = { signal, headers: token ? { Authorization: `Bearer ${token}` } : {} };
   if (body) Object.assign(options, { method: "POST", body: JSON.stringify(body) });
   const response = await fetch(path, options);
+  if (response.ok) hasLoaded = true;
+  if (response.status === 401) forgetLoadedData();
   const text = await response.text();
 
   now = Date.parse(response.headers.get("Date")) || Date.now();
