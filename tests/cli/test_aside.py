@@ -104,14 +104,16 @@ def test_without_a_configuration_it_is_refused_beside_serving_members(admin: Adm
 
 
 @pytest.mark.release("procedures")
-def test_without_a_configuration_it_warns_of_a_member_that_requires_tls(admin: Admin, tmp_path: Path) -> None:
+def test_without_a_configuration_a_member_that_requires_tls_blocks(admin: Admin, tmp_path: Path) -> None:
     with servers.Cluster(tmp_path, is_closed=True) as cluster:
         n1, n2, _ = cluster.members
         aside_id = restore_first_member(cluster)
         n2.start()
         n2.wait_live()
 
-        ended = admin("aside-return", aside_id, "--yes", "--quiet", "--data-dir", n1.data)
+        command = "aside-return", aside_id, "--yes", "--data-dir", n1.data
+        refused = admin(*command)
 
-    assert ended.code == 0, ended.err
-    assert f"warning: n2 at {n2.address}" in ended.err
+    assert refused.code == InUse.exit_code
+    assert f"n2 at {n2.address}" in refused.err
+    assert admin(*command).code == 0, "all members are stopped"

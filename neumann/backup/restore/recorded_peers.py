@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 
 from neumann.backup.restore.membership import newest_membership
 from neumann.backup.restore.peers import PeerReplies, copy_warning, query_peers
@@ -15,17 +14,15 @@ from neumann.format.names import Paths
 async def refuse_serving_members(
     env: Env, node_id: str, cluster_id: bytes, states: Sequence[Paths]
 ) -> tuple[PeerReplies, list[str]]:
-    """Raise InUse if another member that one of these `states` records serves the cluster.
+    """Raise InUse if another member that one of these `states` records serves the cluster, or may do so.
 
     The cluster does not depend on a copy, which an operator may have made to read the old rows, so that only
     gets a warning. Returns the replies, and the warnings for the operator.
     """
     records = [newest_membership(env.disk, paths, cluster_id) for paths in states]
     roster = roster_from_records(node_id, records)
-
-    # As `peers`, the members that refuse the query are told apart from the silent ones.
-    replies = await query_peers(env.net, replace(roster, peers=roster.unlisted), cluster_id)
-    replies._replace(denying=()).refuse_if_serving(cluster_id)
+    replies = await query_peers(env.net, roster, cluster_id)
+    replies.refuse_if_serving(cluster_id)
 
     warnings = list(roster.notes)
     if replies.is_copy:
@@ -35,8 +32,4 @@ async def refuse_serving_members(
             f"{', '.join(replies.silent)} did not respond, as expected if stopped or lost; "
             "make sure that no other member serves before you start this node"
         )
-    warnings += [
-        f"{peer} could not be asked, and may be serving; stop it before you start this node"
-        for peer in replies.denying
-    ]
     return replies, warnings

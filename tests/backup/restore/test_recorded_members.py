@@ -16,7 +16,7 @@ from neumann.backup.archive.targets import Target, TargetKind
 from neumann.backup.restore.init_cluster import InitRequest, init_cluster
 from neumann.backup.restore.roster import roster_of_restore
 from neumann.env.disk import RealDisk
-from neumann.errors import InUse
+from neumann.errors import InUse, Unauthorized
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.special import Ended
@@ -140,12 +140,43 @@ async def test_an_address_in_peers_wins(cluster):
     [
         pytest.param({"serves": False}, id="not serving"),
         pytest.param({"cluster_id": b"other"}, id="another cluster"),
-        pytest.param({"serves": "invalid"}, id="invalid reply"),
     ],
 )
-async def test_an_unlisted_member_blocks_only_if_it_serves_this_cluster(cluster, reply):
+async def test_an_unlisted_member_that_does_not_serve_this_cluster_is_no_obstacle(cluster, reply):
     report, _ = await restore_n1(cluster, serving(cluster, **reply))
     assert report.adopted
+
+
+class Denying(Peers):
+    """A network in which n4 runs, and does not accept the caller's credential."""
+
+    async def call(self, address, *arguments):
+        if address == "h4:7878":
+            raise Unauthorized("who needs the certificate of a node")
+        return await super().call(address, *arguments)
+
+
+async def test_an_unlisted_member_that_denies_access_blocks(cluster):
+    """Bug: it counted as stopped, so the restore began a second cluster beside it."""
+    before = contents_of(Path(cluster.paths.raft))
+
+    with pytest.raises(InUse, match="n4 at h4:7878"):
+        await restore_n1(cluster, Denying({}))
+    assert contents_of(Path(cluster.paths.raft)) == before
+
+    # The remedy for an address that another program has taken.
+    report, _ = await restore_n1(cluster, Denying({}), peers={"n4": "unused:7878"})
+    assert report.adopted
+
+
+async def test_a_member_that_denies_access_blocks_init_cluster_without_a_configuration(cluster):
+    """Bug: it only got a warning."""
+    request = InitRequest(
+        cluster.root, "n1", "h1:7878", segment_bytes=SEGMENT_BYTES, new_timeline=True, are_peers_unknown=True
+    )
+
+    with pytest.raises(InUse, match="n4 at h4:7878"):
+        await init_cluster(make_env(peers=Denying({})), request)
 
 
 async def test_a_fenced_timeline_does_not_hide_the_members(cluster, tmp_path):

@@ -48,11 +48,12 @@ def tls(tmp_path_factory):
     return make
 
 
-async def replies_of(address, tls=None):
-    """Query the one peer at this address, as a restore does."""
+async def replies_of(address, tls=None, *, is_listed=True):
+    """Query the one peer at this address, as a restore does. `is_listed` is whether `peers` has it."""
     net = RealNet(tls)
+    roster = Roster({"n1": address}) if is_listed else Roster(unlisted={"n1": address})
     try:
-        return await query_peers(net, Roster({"n1": address}), b"another cluster")
+        return await query_peers(net, roster, b"another cluster")
     finally:
         await net.close()
 
@@ -87,6 +88,7 @@ async def test_a_tls_mismatch_blocks_a_restore(tmp_path, tls, server, client):
         try:
             matching = await replies_of(address, tls(**server))
             mismatched = await replies_of(address, tls(**client))
+            unlisted = await replies_of(address, tls(**client), is_listed=False)
         finally:
             await served.close()
 
@@ -94,6 +96,8 @@ async def test_a_tls_mismatch_blocks_a_restore(tmp_path, tls, server, client):
     assert not matching.denying
     with pytest.raises(InUse):
         mismatched.refuse_if_serving(b"")
+    with pytest.raises(InUse):
+        unlisted.refuse_if_serving(b"")
 
 
 def response(error, result):
