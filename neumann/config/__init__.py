@@ -24,7 +24,7 @@ from neumann.config.keys import (
     split_address,
 )
 from neumann.config.reader import decode, from_dict, from_names, load, unknown_names
-from neumann.config.validation import check
+from neumann.config.validation import check, check_admits_peers
 from neumann.config.values import parse_duration, parse_size
 
 __all__ = [
@@ -45,6 +45,7 @@ __all__ = [
     "WalConfig",
     "changes",
     "check",
+    "check_admits_peers",
     "decode",
     "from_dict",
     "from_names",

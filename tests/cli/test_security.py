@@ -38,13 +38,12 @@ def test_what_is_unwise_is_named(tmp_path: Path) -> None:
     [line] = insecure_settings(configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True))
     assert "any client that reaches port 7878 or 9090 can read, write and administer" in line
 
-    # With a token, one port is still open. The token is also readable by other users, and short.
+    # A token closes both ports, but this one is readable by other users, and short.
     warnings = insecure_settings(
         configured("10.0.0.1:7878", "10.0.0.1:9090", insecure=True, token_file=str(token))
     )
-    assert [line.partition(" ")[0] for line in warnings] == ["insecure", "other", "the"]
-    open_port, readable_token, short_token = warnings
-    assert "port 7878 can" in open_port
+    assert [line.partition(" ")[0] for line in warnings] == ["other", "the"]
+    readable_token, short_token = warnings
     assert f"chmod 600 {token}" in readable_token
     assert "openssl" in short_token
 

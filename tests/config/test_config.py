@@ -216,6 +216,11 @@ REFUSED = {
         "line 3: [node] admin_listen 10.0.0.1:9090 is reachable",
         "token_file",
     ),
+    "tokens without certificates": (
+        "peers = ['n1=127.0.0.1:7878', 'n2=127.0.0.1:2']\n[security]\ntokens_file = '/tokens'",
+        '[security] tls is "off", but a cluster with tokens',
+        "Roll out TLS",
+    ),
     "undialable": (
         "listen = '0.0.0.0:7878'\n[security]\ninsecure = true",
         "0.0.0.0:7878 is not an address that a peer can dial",

@@ -1,4 +1,4 @@
-"""Follows "Roll out TLS" of docs/guides/security.md on three nodes, and reverses it, without a failed write.
+"""Follows "Roll out TLS" of docs/guides/security.md on three nodes and back, without a failed request.
 
 While the cluster is "closed", that is, requires TLS and tokens, its backups and admin commands still work,
 and no secret appears in any file or output.
@@ -16,10 +16,12 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
+import aiohttp
 import pytest
 
 import neumann
-from neumann.errors import Unavailable
+from neumann.env.tls import client_context
+from neumann.errors import Unauthorized, Unavailable
 from tests.support.cluster import BIN, Cluster, Member, must, run
 from tests.support.pages import DOCS
 
@@ -74,8 +76,11 @@ class Operator:
 
 
 @asynccontextmanager
-async def writing(contact: str, **access: str) -> AsyncIterator[None]:
-    """Write continuously during the `with`, and raise the first failure at its end."""
+async def writing(cluster: Cluster, **access: str) -> AsyncIterator[None]:
+    """Write and read continuously during the `with`, and raise the first failure at its end.
+
+    One Python client follows the leader. Each node also gets HTTP requests, which a follower forwards.
+    """
     ending = asyncio.Event()
     written = 0
 
@@ -85,8 +90,18 @@ async def writing(contact: str, **access: str) -> AsyncIterator[None]:
             await store.put("t", f"k{written % 100}", written)
             written += 1
 
-    async with neumann.connect(contact, **access) as store:
-        writers = asyncio.gather(*(write(store) for _ in range(4)))
+    async def request(member: Member) -> None:
+        url = f"{'https' if access else 'http'}://{member.host}:{member.admin_port}/kv/t/{member.id}"
+        headers = {"Authorization": f"Bearer {access['token']}"} if access else {}
+        connector = aiohttp.TCPConnector(ssl=client_context(access["ca_file"]) if access else False)
+        async with aiohttp.ClientSession(connector=connector, headers=headers) as session:
+            while not ending.is_set():
+                for method, body in (("PUT", b"1"), ("GET", None)):
+                    async with session.request(method, url, data=body) as response:
+                        assert response.status == 200, await response.text()
+
+    async with neumann.connect(cluster.contact, **access) as store:
+        writers = asyncio.gather(*(write(store) for _ in range(4)), *map(request, cluster.members))
         try:
             yield
         finally:
@@ -113,27 +128,31 @@ async def test_three_nodes_are_closed_and_opened_again(cluster: Cluster, tmp_pat
     tls_settings = dict(re.findall(r'^(tls_\w+) = "(.*)"', printed, re.MULTILINE))
     access = {"ca_file": str(tmp_path / "files/certs/ca.pem")}
 
-    # Introduce certificates and tokens, while a client without either writes.
-    async with writing(cluster.contact):
+    # Introduce certificates, and create tokens, while clients without either write.
+    async with writing(cluster):
         await operator.set(tls="accept", **tls_settings)
         await operator.set(tls="prefer")
         created = operator.run_command("token-create", NAME="program", ROLE="write")
         access["token"] = created.split()[1]
         backup_token = operator.run_command("token-create", NAME="nightly", ROLE="backup").split()[1]
-        await operator.set(tokens_file="/etc/neumann/tokens")
 
-    # Require them, while a client with both writes.
-    async with writing(cluster.contact, **access):
+    # Require the tokens and then TLS, while clients with both write.
+    async with writing(cluster, **access):
+        await operator.set(tokens_file="/etc/neumann/tokens")
+        with pytest.raises(Unauthorized):
+            async with neumann.connect(cluster.contact) as anonymous:
+                await anonymous.get("t", "k0")
+
         await operator.set(tls="require")
         with pytest.raises(Unavailable, match='if it has tls = "require", connect with ca_file='):
             await neumann.connect(cluster.contact, timeout_s=1).__aenter__()
         await asyncio.to_thread(check_closed, cluster, tmp_path, backup_token)
         check_secrets(cluster, tmp_path, [access["token"], backup_token])
         await operator.set(tls="prefer")
-
-    # Remove them again.
-    async with writing(cluster.contact):
         await operator.set(tokens_file=None)
+
+    # Remove the certificates again.
+    async with writing(cluster):
         await operator.set(tls="accept")
         await operator.set(tls="off")
 
