@@ -58,13 +58,14 @@ def inventory_hosts(nodes: Sequence[str]) -> dict[str, dict[str, str]]:
 
 
 class Site(Machines):
-    """A scene starts with no host, with this tree's `deploy/` and wheel, and an inventory as in 0.12.0."""
+    """A scene starts with no host, with this tree's `deploy/` and wheel, and an inventory without TLS."""
 
     def reset(self) -> None:
         super().reset()
         (HOME / ".ansible.cfg").write_text(_ANSIBLE_CONFIG)
         INVENTORY.write_text(yaml.safe_dump({"all": {"hosts": inventory_hosts(NODES), "vars": {}}}))
         self.set(neumann_protect="/mnt/backup", neumann_admin_listen="127.0.0.1:9090", neumann_token_file="")
+        self.set(neumann_tls="off")
         self.use_release("new")
 
     # --- the playbook ---
@@ -81,6 +82,10 @@ class Site(Machines):
         with self.inventory() as group:
             merged = group["vars"] | variables
             group["vars"] = {name: value for name, value in merged.items() if value is not None}
+
+    def use_secrets(self) -> None:
+        """Name the workstation's `secrets/` in the inventory, which turns on TLS, tokens and encryption."""
+        self.set(neumann_secrets=str(HOME / "secrets"), neumann_tls=None)
 
     def use_release(self, name: str) -> None:
         """Give the workstation `deploy/` and the wheel of this tree ("new") or the last release ("old")."""

@@ -25,7 +25,8 @@ def protected_over_ssh(site: Site) -> None:
     manual.install_ssh_keys(site)
 
     manual.follow(site, DEPLOY, "Create keys")
-    site.set(neumann_protect="backup:/backups/neumann", neumann_secrets=str(HOME / "secrets"))
+    site.use_secrets()
+    site.set(neumann_protect="backup:/backups/neumann")
     site.play()
     site.fill("a")
 

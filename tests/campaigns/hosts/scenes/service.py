@@ -79,18 +79,19 @@ def scene_reload_new_token(site: Site) -> None:
     """A reload applies a replaced token, although neumann-admin can then send only the new one."""
     leaked, fresh = "leaked-0123456789", "fresh-01234567890"
     site.start_from(installed)
-    site.each(NODES, f"echo {leaked} | install -g neumann -m 440 /dev/stdin /etc/neumann/token")
-    for node in NODES:
-        change(site.file(node, CONFIG), r"(?m)^\[security\]", '[security]\ntoken_file = "/etc/neumann/token"')
-    site.start_nodes()
-    invocations = site.invocations()
+    site.run("n1", f"echo {leaked} | install -g neumann -m 440 /dev/stdin /etc/neumann/token")
+    change(site.file("n1", CONFIG), r"(?m)^\[security\]", '[security]\ntoken_file = "/etc/neumann/token"')
+    # Only a single node can have a token without TLS.
+    site.run("n1", f"sed -i /^peers/d {CONFIG}; systemctl start neumann")
+    site.wait_until_safe()
+    invocations = site.invocations(["n1"])
 
-    site.each(NODES, f"echo {fresh} >/etc/neumann/token; systemctl reload neumann")
+    site.run("n1", f"echo {fresh} >/etc/neumann/token; systemctl reload neumann")
 
     request = "curl -s -o /dev/null -w '%{http_code}' 127.0.0.1:9090/admin/status"
     for token, code in ((leaked, "401"), (fresh, "200")):
-        assert set(site.each(NODES, f"{request} -H 'Authorization: Bearer {token}'")) == {code}
-    assert site.invocations() == invocations
+        assert site.run("n1", f"{request} -H 'Authorization: Bearer {token}'") == code
+    assert site.invocations(["n1"]) == invocations
 
 
 def scene_journal(site: Site) -> None:

@@ -27,7 +27,7 @@ def _wal_section() -> dict[str, object]:
     return tomllib.loads(manual.block(TOOLS, "Archive the log", "toml"))["wal"]
 
 
-def _install_with_archive_command(site: Site, **variables: object) -> None:
+def _install_with_archive_command(site: Site, *, has_secrets: bool = False) -> None:
     """Run the playbook on hosts that have only the package, with the page's `[wal]` section and `cp`."""
     site.start_from(installed)
     site.each(NODES, "rm -r /etc/neumann")
@@ -35,12 +35,13 @@ def _install_with_archive_command(site: Site, **variables: object) -> None:
 
     wal = _wal_section() | {"archive_command": manual.inline(TOOLS, "cp %p")}
     site.set(neumann_protect=None, neumann_archive_command=wal.pop("archive_command"))
-    site.set(neumann_config={"wal": wal}, **variables)
+    site.set(neumann_config={"wal": wal}, neumann_encryption=False)
     example = yaml.safe_load((HOME / "deploy/ansible/inventory.example.yml").read_text())["all"]["vars"]
     site.set(**{name: example[name] for name in ("ansible_become", "neumann_admin_listen")})
 
-    if "neumann_secrets" in variables:
+    if has_secrets:
         manual.follow(site, DEPLOY, "Create keys")
+        site.use_secrets()
     site.play()
     site.fill("a")
 
@@ -148,7 +149,7 @@ def scene_runbook_ansible(site: Site) -> None:
 
 def scene_cron_with_tls(site: Site) -> None:
     """The scripts work with the addresses, TLS and tokens of the deployment guide."""
-    _install_with_archive_command(site, neumann_secrets=str(HOME / "secrets"), neumann_encryption=False)
+    _install_with_archive_command(site, has_secrets=True)
 
     # The page's plain request fails with TLS, but its scripts work.
     (without_tls,) = manual.commands(TOOLS, "Copy a snapshot")
