@@ -7,9 +7,28 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
+from collections.abc import Sequence
 
 _SAMPLE_NS = 200_000_000
 _SAMPLES_MAX = 20_000
+_PRECISION_BITS = 10
+"""Samples are merged only within 1/512 of their age. That leaves about 12,000 for ten years."""
+
+
+def positions_to_keep(times_ns: Sequence[int], now_ns: int) -> list[int]:
+    """Return the positions of the ascending times that remain if close ones are merged into the later one.
+
+    Time is divided into spans that double in length with their age, and the last time of each span remains. A
+    longer span consists of whole shorter ones, so repeated merges do not add up their errors.
+    """
+
+    def shares_span_with_next(position: int) -> bool:
+        next_ns = times_ns[position + 1]
+        span_bits = max(0, (now_ns - next_ns).bit_length() - _PRECISION_BITS)
+        return times_ns[position] >> span_bits == next_ns >> span_bits
+
+    last = len(times_ns) - 1
+    return [at for at in range(len(times_ns)) if at == last or not shares_span_with_next(at)]
 
 
 class EntryAges:
@@ -35,8 +54,9 @@ class EntryAges:
             return
 
         if len(self._times_ns) >= _SAMPLES_MAX:
-            self._last_indexes = self._last_indexes[1::2]
-            self._times_ns = self._times_ns[1::2]
+            kept = positions_to_keep(self._times_ns, now_ns)
+            self._last_indexes = array("Q", (self._last_indexes[position] for position in kept))
+            self._times_ns = array("q", (self._times_ns[position] for position in kept))
         self._last_indexes.append(last_index)
         self._times_ns.append(now_ns)
         self._begun_ns = now_ns
