@@ -139,16 +139,6 @@ def test_a_key_is_released_once_and_only_for_its_job(db, name):
         queue.release("key", None)
 
 
-def test_a_key_that_expires_before_its_job_is_due_is_logged_once(db, name, caplog):
-    """By default, a unique key is in use for an hour."""
-    db.queue(name).put(1, delay_s=60, unique="lasts")
-    assert not logged(caplog, logging.WARNING, name)
-
-    for key in "ab":
-        db.queue(name).put(1, delay_s=7200, unique=key)
-    assert len(logged(caplog, logging.WARNING, name)) == 1
-
-
 def test_a_refused_job_does_not_use_its_key(db, name):
     queue = db.queue(name)
 

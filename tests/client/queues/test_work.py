@@ -206,6 +206,19 @@ def test_a_duplicate_does_not_prolong_a_unique_key():
     simulate(script)
 
 
+def test_a_unique_key_lasts_until_its_job_is_due():
+    """Bug: the key expired after `unique_s`, so a second job was added beside the delayed one."""
+
+    async def script(db, queue):
+        first = await queue.put(1, delay_s=4, unique="key", unique_s=1)
+        await asyncio.sleep(3.5)
+        assert await queue.put(2, unique="key") == first
+        await asyncio.sleep(1.5)
+        assert await queue.put(3, unique="key") != first
+
+    simulate(script)
+
+
 async def test_the_coroutine_of_a_lambda_runs_and_its_own_cancellation_is_a_failure(tmp_path):
     stop = asyncio.Event()
 
