@@ -72,9 +72,14 @@ def items(name: str, value: object) -> list[Any]:
     """Return the elements of any iterable but a string, as a new list. A generator is consumed once."""
     if type(value) is list:  # The usual case skips the slow check for `Iterable`.
         return value.copy()
-    if isinstance(value, str | bytes) or not isinstance(value, Iterable):
+    return list(iterable(name, value))
+
+
+def iterable(name: str, value: object) -> Iterable[Any]:
+    """Return any iterable but a string, without consuming it."""
+    if type(value) is not list and (isinstance(value, str | bytes) or not isinstance(value, Iterable)):
         raise _invalid(name, "a list", value)
-    return list(value)
+    return value
 
 
 def addresses(value: object) -> list[str]:

@@ -8,6 +8,7 @@ import pytest
 
 import neumann
 from neumann.errors import TooLarge
+from neumann.format.limits import BATCH_ROWS_MAX, COMMAND_BYTES_MAX
 
 pytestmark = pytest.mark.integration
 
@@ -38,3 +39,22 @@ async def test_in_python(tmp_path, operations, expiring):
             await db.batch(puts)
 
     assert refused.value.detail == {"operations": operations, "expiring": expiring, "limit": 10}
+
+
+@pytest.mark.parametrize(
+    ("operation", "fitting"),
+    [
+        pytest.param(neumann.Delete("t", "k"), BATCH_ROWS_MAX, id="many rows"),
+        pytest.param(neumann.Put("t", "k", bytes(2**20)), COMMAND_BYTES_MAX // 2**20, id="large values"),
+        pytest.param(neumann.Delete("t", "k" * 2**10), COMMAND_BYTES_MAX // 2**10, id="long keys"),
+    ],
+)
+async def test_a_generator_is_read_only_up_to_the_limit(tmp_path, operation, fitting):
+    """Bug: the whole batch was collected and encoded first, which exhausted the memory."""
+    operations = (operation for _ in range(3 * fitting))
+
+    async with neumann.open(tmp_path) as db:
+        with pytest.raises(TooLarge):
+            await db.batch(operations)
+
+    assert len(list(operations)) > fitting
