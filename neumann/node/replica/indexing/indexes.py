@@ -65,6 +65,10 @@ class Indexes:
         self._context = context
         self._repair = repair
         self._indexes: dict[_IndexKey, Index] = {}
+        self._counted_bytes: dict[Index, int] = {}
+        """The size of each index when it last grew."""
+        self._total_bytes = 0
+        """The sum of `_counted_bytes`, so that a step of one index need not measure all others."""
         self._failures: dict[_IndexKey, _Failure] = {}
         self._timer: asyncio.TimerHandle | None = None
         """The timer for the next call of `_drop_idle`."""
@@ -119,6 +123,7 @@ class Indexes:
         for table, rows in changed.items():
             for index in list(self.by_table[table]):
                 index.note(rows)
+                self._count(index)
                 if index.is_wasteful:
                     self._remove(index)
 
@@ -146,7 +151,9 @@ class Indexes:
     def enforce_limit(self, grown: Index) -> None:
         """Drop indexes until the rest fit: unused ones first, then builds, and last the one that grew."""
         limit = self._context.config.limits.index_bytes_max
-        while self._size_bytes() > limit:
+        self._count(grown)
+        # The total may be too high, because an index does not report that it has shrunk.
+        while self._total_bytes > limit and self._size_bytes() > limit:
             if unused := self._unused_for(IN_USE_S):
                 self._remove(min(unused, key=lambda index: index.used_s))
                 continue
@@ -179,6 +186,7 @@ class Indexes:
         self._check_running()
         index = Index(self._context, self, query.table, query.fields)
         self._indexes[query.table, query.fields] = index
+        self._counted_bytes[index] = 0
         self.by_table.setdefault(query.table, []).append(index)
         self._context.metrics.index_builds += 1
 
@@ -188,6 +196,7 @@ class Indexes:
 
     def _remove(self, index: Index, error: NeumannError | None = None) -> None:
         del self._indexes[index.table, index.fields]
+        self._total_bytes -= self._counted_bytes.pop(index)
         self.by_table[index.table].remove(index)
         if not self.by_table[index.table]:
             del self.by_table[index.table]
@@ -204,6 +213,13 @@ class Indexes:
     def _unused_for(self, seconds: float) -> list[Index]:
         before_s = asyncio.get_running_loop().time() - seconds
         return [index for index in self._indexes.values() if index.is_built and index.used_s < before_s]
+
+    def _count(self, index: Index) -> None:
+        """Update the total with the current size of an index, unless it was dropped."""
+        if index in self._counted_bytes:
+            size_bytes = index.size_bytes
+            self._total_bytes += size_bytes - self._counted_bytes[index]
+            self._counted_bytes[index] = size_bytes
 
     def _size_bytes(self) -> int:
         return sum(index.size_bytes for index in self._indexes.values())

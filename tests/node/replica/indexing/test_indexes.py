@@ -128,6 +128,22 @@ def test_the_indexes_of_many_tables_follow_one_batch():
     on_one_node(scenario)
 
 
+def test_a_new_index_does_not_measure_all_others(monkeypatch):
+    """Bug: a find in each of 3,000 tables cost 26 times as much as in 300."""
+    tables = 50
+    measured = []
+    measure = index.Index.size_bytes.fget
+    monkeypatch.setattr(index.Index, "size_bytes", property(lambda one: measured.append(one) or measure(one)))
+
+    async def scenario(node):
+        for number in range(tables):
+            assert await node.finding.count(make_query(f"t{number}", {"a": 1}), WAITING) == 0
+
+    on_one_node(scenario)
+
+    assert tables <= len(measured) < 5 * tables
+
+
 def test_a_table_is_counted_by_any_index_that_it_has():
     async def scenario(node):
         assert await count(node) == ROWS
