@@ -14,9 +14,10 @@ from typing import Any
 
 import pytest
 
-from neumann.errors import Paused
+from neumann.errors import BadInput, Paused
 from neumann.format import names
 from neumann.format.frame import Frame
+from neumann.format.limits import PAUSE_REASON_BYTES_MAX
 from neumann.storage.wal import Log
 from tests.support.nodes import config_of, one_node, put, start
 from tests.support.polling import until
@@ -142,3 +143,15 @@ async def test_a_leader_that_still_writes_a_snapshot_is_a_laggard(
 
         assert (busy["applied_by"], busy["laggards"]) == ([], ["n1"])
         assert (idle["applied_by"], idle["laggards"]) == (["n1"], [])
+
+
+async def test_a_long_reason_is_refused(tmp_path: Path) -> None:
+    """Bug: a reason of 5 MB entered the log, the status and every refusal of a write."""
+    longest = "x" * PAUSE_REASON_BYTES_MAX
+    async with one_node(config_of(tmp_path)) as node:
+        with pytest.raises(BadInput):
+            await node.pause_writes(reason=longest + "x")
+        assert node.replica.state.pause is None
+
+        await node.pause_writes(reason=longest)
+        assert node.replica.state.pause.reason == longest
