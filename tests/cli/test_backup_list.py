@@ -158,3 +158,14 @@ def test_times_with_clock_skew_are_excepted(months, run):
     assert run("restore", "--until", first, "--dry-run").code == 0
     assert run("restore", "--until", within, "--dry-run").code == BeyondArchive.exit_code
     assert run("restore", "--until", last, "--dry-run").code == 0
+
+
+def test_the_name_of_a_restore_point_stays_on_its_line(months, run):
+    """Bug: the text after a line break in the name looked like a line of the listing."""
+    forged = "drill        passed just now"
+    months.cluster.seal(f"x\n{forged}")
+    months.pass_days(1, every=NO_BACKUPS)
+
+    [line] = [line for line in run("backup-list").out.splitlines() if forged in line]
+
+    assert line.startswith("  named")
