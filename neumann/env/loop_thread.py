@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
 from neumann.env.identity import process_id
+from neumann.env.loggers import StoreThread
 from neumann.env.threads import check_gevent, must_suspend_threads, start_thread
 from neumann.errors import BadInput, OutcomeUnknown, Unavailable
 
@@ -51,7 +52,7 @@ class LoopThread:
         """The replies that threads wait for in `call`; read only."""
 
         self._running_in_process: int | None = process_id()  # None once the loop has stopped
-        self._thread = threading.Thread(target=self._run_loop, name=name, daemon=True)
+        self._thread = StoreThread(target=self._run_loop, name=name, daemon=True)
         try:
             start_thread(self._thread)
         except Unavailable:
@@ -101,7 +102,7 @@ class LoopThread:
             reply.abandon()
             raise BadInput(
                 "the sync store can't be called from its own thread",
-                remedy="call it from another thread, not from a log handler or a finalizer",
+                remedy="call it from another thread, not from a finalizer",
             )
 
         waiting.add(reply)

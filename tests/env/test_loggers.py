@@ -9,7 +9,7 @@ import pytest
 
 import neumann
 from neumann.env import loggers
-from neumann.env.loggers import _print_failure, get_logger
+from neumann.env.loggers import StoreThread, _print_failure, get_logger
 
 NAME = "neumann.guarded"
 
@@ -28,8 +28,11 @@ def fail_with(monkeypatch):
     return install
 
 
-def test_a_record_keeps_its_logger_level_and_origin(caplog):
-    for log in (logging.getLogger(NAME), get_logger(NAME)):
+@pytest.mark.parametrize("thread_type", [threading.Thread, StoreThread])
+def test_a_record_keeps_its_logger_level_and_origin(caplog, monkeypatch, thread_type):
+    monkeypatch.setattr(loggers, "_HANDLERS_WAIT_S", 60)  # The machine may stall.
+
+    def write_records(log):
         log.warning("%d rows", 3)
         log.log(logging.ERROR, "100%")
         try:
@@ -37,12 +40,18 @@ def test_a_record_keeps_its_logger_level_and_origin(caplog):
         except KeyError:
             log.exception("failed")
 
+    for log in (logging.getLogger(NAME), get_logger(NAME)):
+        thread = thread_type(target=write_records, args=(log,), name="writer")
+        thread.start()
+        thread.join()
+
     described = [
         (
             record.name,
             record.levelno,
             record.pathname,
             record.lineno,
+            record.threadName,
             record.getMessage(),
             not record.exc_info,
         )
