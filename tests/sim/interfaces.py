@@ -66,6 +66,14 @@ class Pace:
         return self.slowness * random.uniform(0.002, 0.05) + 2 * self.sync_s
 
 
+@dataclass
+class Offsets:
+    """The smallest and the largest offset of a wall clock's readings from the loop's time."""
+
+    lowest_ns: int
+    highest_ns: int
+
+
 class SimClock:
     """An env.interfaces.Clock in virtual time. `skew_ns` offsets its wall clock; `drift` changes its rate."""
 
@@ -75,7 +83,7 @@ class SimClock:
         self._rate = 1.0
         self._loop = loop
         self._since_s = self._began_s = loop.time()
-        self._offset_max_ns = [0]  # A cell that is shared with the newest result of `watch_offset`.
+        self._offsets = Offsets(0, 0)  # This is the newest result of `watch_offsets`.
 
     def count_from(self, began_s: float) -> None:
         """Show the time of a clock that was created at this time of the loop."""
@@ -89,17 +97,16 @@ class SimClock:
         elapsed_s = self._loop.time() - self._began_s
         drifted_s = (self._loop.time() - self._since_s) * (self._rate - 1.0)
         wall_ns = EPOCH_NS + self.skew_ns + round((elapsed_s + drifted_s) * 1e9)
-        self._offset_max_ns[0] = max(self._offset_max_ns[0], wall_ns - self.monotonic_ns())
+        offset_ns = wall_ns - self.monotonic_ns()
+        self._offsets.lowest_ns = min(self._offsets.lowest_ns, offset_ns)
+        self._offsets.highest_ns = max(self._offsets.highest_ns, offset_ns)
         return wall_ns
 
-    def watch_offset(self) -> Callable[[], int]:
-        """Return a function that gives the largest offset of a wall-clock reading from the loop's time.
-
-        It covers the readings from now until the next call of this method.
-        """
-        largest = self._offset_max_ns = [0]
-        self.wall_ns()
-        return lambda: largest[0]
+    def watch_offsets(self) -> Offsets:
+        """Return a record that covers the readings from now until the next call of this method."""
+        offset_ns = self.wall_ns() - self.monotonic_ns()
+        self._offsets = Offsets(offset_ns, offset_ns)
+        return self._offsets
 
     def monotonic_ns(self) -> int:
         return round(self._loop.time() * 1e9)

@@ -17,7 +17,7 @@ Writes and reads:
 What a leader does automatically:
     leader.py          proposes markers for snapshots and seals
     membership.py      adds, replaces and promotes members
-    expiry.py          deletes expired rows; ages.py measures their age
+    expiry.py          deletes expired rows; ages.py and clock_readings.py measure their age
     stalls.py          detects that the leader makes no progress
 
 Starting:

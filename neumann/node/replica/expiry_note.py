@@ -17,10 +17,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from neumann.env.files import read_file
+from neumann.env.files import read_file, write_unsynced
 from neumann.env.loggers import get_logger
 from neumann.errors import Corrupt, FormatTooNew
-from neumann.format import names
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
 from neumann.format.expiry_note import Note, decode, encode
 from neumann.format.history import History
@@ -129,14 +128,4 @@ class NoteFile:
 
     def _save(self, note: Note) -> None:
         note.trim()
-        data = encode(self._history.timeline, note)
-
-        temporary = self._path + names.TEMPORARY
-        if self._disk.exists(temporary):
-            self._disk.unlink(temporary)
-        file = self._disk.open(temporary, write=True, create=True)
-        try:
-            file.pwrite(data, 0)
-        finally:
-            file.close()
-        self._disk.rename(temporary, self._path)
+        write_unsynced(self._disk, self._path, encode(self._history.timeline, note))

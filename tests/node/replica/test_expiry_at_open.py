@@ -172,3 +172,55 @@ async def test_a_row_that_is_rewritten_at_the_last_moment_blocks_no_other(tmp_pa
     other_row = command.DELETE, "t", "other", (command.REVISION, 1), None
     first_operations = batches[0][-1]
     assert not command.is_expiry(command.batch([*first_operations, other_row]))
+
+
+async def write_after_a_clock_was_ahead(path, clock, puts):
+    """Write a batch with the right clock, which nevertheless gets a log time a year ahead."""
+    async with neumann.open(path) as db:
+        clock.wall_s = 365 * DAY_S
+        await db.put("other", "k", 1)
+        clock.wall_s = 0
+        await db.batch(puts)
+
+
+async def keys_at(path, clock, passed_s):
+    """Run the store briefly at this time, and return the keys that `open` has left."""
+    clock.passed_s = passed_s
+    async with neumann.open(path) as db:
+        return await keys(db)
+
+
+async def test_short_runs_expire_a_row_after_a_clock_was_ahead(tmp_path, clock):
+    """Bug: rows, locks and leases that bore the future date survived a restart until that date."""
+    puts = [Put("t", f"{n:03}", n, expires_in=1000) for n in range(5 * NOTE_RECORDS_MAX)]
+    await write_after_a_clock_was_ahead(tmp_path, clock, puts)
+
+    # These rows count from the start at 100 s, and a later row from the start at 800 s.
+    assert len(await keys_at(tmp_path, clock, 100)) == len(puts)
+    clock.passed_s = 700
+    async with neumann.open(tmp_path) as db:
+        await db.put("t", "later", 1, expires_in=1000)
+    assert len(await keys_at(tmp_path, clock, 800)) == len(puts) + 1
+
+    assert len(await keys_at(tmp_path, clock, 990)) == len(puts) + 1
+    assert await keys_at(tmp_path, clock, 1200) == ["later"]
+    assert await keys_at(tmp_path, clock, 1690) == ["later"]
+    assert await keys_at(tmp_path, clock, 1900) == []
+
+
+@pytest.mark.parametrize("fault", ["torn", "directory"])
+async def test_without_its_clock_readings_a_row_expires_late(tmp_path, clock, fault):
+    await write_after_a_clock_was_ahead(tmp_path, clock, [Put("t", "k", 1, expires_in=100)])
+    await keys_at(tmp_path, clock, 0)
+    readings = tmp_path / "raft/clock"
+    if fault == "torn":
+        readings.write_bytes(readings.read_bytes()[:-1])
+    else:
+        readings.unlink()
+        readings.mkdir()
+
+    clock.passed_s = 200
+    async with neumann.open(tmp_path) as db:
+        assert await keys(db) == ["k"]
+        clock.passed_s = 301
+        await gone(db, "k")

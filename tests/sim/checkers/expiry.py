@@ -8,12 +8,12 @@ The checker measures in the simulation's true time, from when any node first com
 origin, to when any node first committed the delete.
 
 The exception is a node without ports, which uses its wall clock for records from before its current start.
-Those are measured from the record's log time, with the highest reading of the clock during this start.
+Those are measured from the record's log time, with the highest reading of the clock during this start. If the
+clock was behind that log time at a later start, they are measured from its lowest reading instead.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import msgpack
@@ -22,6 +22,7 @@ from neumann.format.command import BATCH, EXPIRY_TABLE, PUT
 from neumann.format.frame import FrameHeader, Kind
 from tests.sim.checkers.committed import Committed
 from tests.sim.checkers.violation import require
+from tests.sim.interfaces import Offsets
 from tests.sim.model import APPLIED
 
 GUARDED = "guarded"
@@ -56,15 +57,18 @@ class Expiry:
     Attributes:
         deletes: How many records have expired.
         is_portless: Whether the cluster is a single node without ports. The scenario sets this.
+        skew_s: By how much a row may expire early, because the nodes' clocks differ. A test sets this if its
+            lifetimes are longer than the grace period of a node that has just started.
     """
 
     def __init__(self, committed: Committed) -> None:
         self.deletes = 0
         self.is_portless = False
+        self.skew_s = 0.0
 
-        # The arguments of `started`: for the latest start, and for the start during which each term was led.
-        self._start: tuple[int, Callable[[], int]] = (0, lambda: 0)
-        self._start_of_term: dict[int, tuple[int, Callable[[], int]]] = {}
+        # The arguments of each call of `started`, and their number when each term was led.
+        self._starts: list[tuple[int, Offsets]] = []
+        self._starts_by_term: dict[int, int] = {}
 
         self._committed = committed
         self._frames_seen = 0
@@ -75,16 +79,16 @@ class Expiry:
         """Continue with the log of a restored timeline."""
         self._committed, self._frames_seen = committed, 0
 
-    def started(self, last_index: int, wall_offset_ns: Callable[[], int]) -> None:
+    def started(self, last_index: int, offsets: Offsets) -> None:
         """Note that a replica has opened a log that ends at `last_index`.
 
-        `wall_offset_ns` returns the largest offset of its wall clock since then (`SimClock.watch_offset`).
+        `offsets` follows its wall clock from then on (`SimClock.watch_offsets`).
         """
-        self._start = last_index, wall_offset_ns
+        self._starts.append((last_index, offsets))
 
     def leads(self, term: int) -> None:
         """Remember which start leads `term`: its deletes may be committed only after a further restart."""
-        self._start_of_term[term] = self._start
+        self._starts_by_term[term] = len(self._starts)
 
     def look(self, now_s: float) -> None:
         """Check the frames that were committed since the last call. `now_s` is the true time."""
@@ -117,12 +121,16 @@ class Expiry:
         written_s, written_header = self._written[written_index]
         lived_s = now_s - written_s
         if self.is_portless:
-            start_index, wall_offset_ns = self._start_of_term[term]
+            starts = self._starts[: self._starts_by_term[term]]
+            start_index, offsets = starts[-1]
             if written_header.last_index <= start_index:
-                lived_s = now_s + (wall_offset_ns() - written_header.time_ns) / 1e9
+                lowest_ns = min(later.lowest_ns for index, later in starts if index >= written_index)
+                dated_ns = min(written_header.time_ns, round(written_s * 1e9) + lowest_ns)
+                lived_s = now_s + (offsets.highest_ns - dated_ns) / 1e9
 
         row, seconds = f"{record['table']}/{record['key']}", record["seconds"]
-        require(lived_s >= seconds - _ROUNDING_S, f"{row} has {seconds} s, and expired after {lived_s:.3f} s")
+        least_s = seconds - self.skew_s - _ROUNDING_S
+        require(lived_s >= least_s, f"{row} has {seconds} s, and expired after {lived_s:.3f} s")
         self.deletes += 1
 
     def finish(self) -> None:

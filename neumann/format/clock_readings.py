@@ -1,0 +1,31 @@
+"""The file `raft/clock`, in which a node notes its clock while log time is ahead of it.
+
+node/replica/clock_readings.py maintains the file, and explains its purpose.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from neumann.format import record
+from neumann.format.ids import Timeline
+
+_MAGIC = b"NEUCLK01"
+
+
+class Reading(NamedTuple):
+    """The entries up to `last_index` were committed when the wall clock showed `wall_ns`."""
+
+    last_index: int
+    wall_ns: int
+
+
+def encode(timeline: Timeline, readings: Sequence[Reading]) -> bytes:
+    return record.encode(_MAGIC, [timeline, readings])
+
+
+def decode(data: bytes, where: str) -> tuple[Timeline, list[Reading]]:
+    """Decode the timeline and its readings, or raise Corrupt or FormatTooNew. `where` names the file."""
+    timeline, readings = record.decode(_MAGIC, data, where)
+    return Timeline(*timeline), [Reading(*reading) for reading in readings]
