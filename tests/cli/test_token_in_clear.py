@@ -155,3 +155,18 @@ def test_wal_receive_uses_tls_on_both_ports(
     ended = run_admin(words, {"SSL_CERT_FILE": str(closed.ca_file)}, monkeypatch)
 
     assert ended.code == 0, ended.err
+
+
+def test_a_node_without_tls_gets_the_token(admin: Admin, tmp_path: Path) -> None:
+    """The request without the token is not a denial, of which an alert would warn."""
+    server = Server(tmp_path / "server")
+    token_file = tmp_path / "token"
+    token_file.write_text(TOKEN)
+    server.config.write_text(f'{server.config.read_text()}[security]\ntoken_file = "{token_file}"\n')
+
+    with server.running("--bootstrap"):
+        assert admin("put", "t", "k", "1", "--config", server.config).code == 0
+        with neumann.sync.connect(server.address, token=TOKEN) as db:
+            assert db.get("t", "k") is not None
+
+    assert "denied" not in server.log.read_text()

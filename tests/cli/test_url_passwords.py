@@ -92,3 +92,10 @@ def test_a_variable(monkeypatch, variable, value):
 
     assert ended.code == BadInput.exit_code
     assert_safe(ended.err)
+
+
+def test_a_new_member_is_refused_before_the_node_logs_it(monkeypatch):
+    ended = run_admin(("member-add", f"n2={ADDRESS}", "--admin", "127.0.0.1:1"), {}, monkeypatch)
+
+    assert ended.code == BadInput.exit_code
+    assert_safe(ended.err)
