@@ -150,6 +150,14 @@ def test_each_record_shows_a_segment_whose_seal_was_zeroed(months, record):
     assert index_offered_by_refusal(months) == months.cluster.manifest.point.index
 
 
+def test_a_last_segment_whose_seal_was_zeroed_needs_no_record(months):
+    """Bug: without a record, `latest` left its entries out with a note, and succeeded."""
+    shutil.rmtree(months.path / "records")
+    zero_seal(segments(months)[-1])
+
+    assert index_offered_by_refusal(months) == months.cluster.manifest.point.index
+
+
 @pytest.mark.parametrize("position", [-2, -1])
 def test_a_refusal_names_the_segment_whose_seal_was_zeroed(months, position):
     """Bug: it asked for missing files, although all were there."""

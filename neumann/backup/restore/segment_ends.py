@@ -4,7 +4,7 @@ Until its first backup, the restored node has to confirm that those segments sti
 is part of the leader's periodic *repository probe* (node/protection/repository_probe.py).
 
 A leader records the ends of its timeline's segments in a `ProbeCache`. But a copy of the repository lacks
-that record, and the probe gives up if it would have to read too many segments.
+those ends, and the probe gives up if it would have to read too many segments.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from itertools import groupby
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.reader import SegmentFile
-from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp, is_cache_listed
+from neumann.backup.files.probe_cache import FileEnd, ProbeCache, Stamp
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.plan import Plan
 from neumann.env.loggers import get_logger
@@ -25,7 +25,7 @@ from neumann.format.ids import Timeline
 
 _log = get_logger("neumann.restore")
 _UNRECORDED_MAX = 16
-"""A leader's record usually lacks its last few segments. The node reads that many itself."""
+"""A leader's record may lack its last few segments. The node reads that many itself."""
 
 
 def record_ends(repository: RepositoryFiles, plan: Plan, probed: Callable[[Timeline], ProbeCache]) -> None:
@@ -38,9 +38,6 @@ def record_ends(repository: RepositoryFiles, plan: Plan, probed: Callable[[Timel
         for timeline, group in groupby(replayed, lambda segment: segment.timeline):
             segments = {posixpath.basename(segment.path): segment for segment in group}
             if len(segments) <= _UNRECORDED_MAX:
-                continue
-            # The plan has not read an ancestor's record, so comparing it would cost a request at each start.
-            if timeline != plan.path.cut.history.timeline and is_cache_listed(repository, timeline):
                 continue
             if len(segments.keys() - probed(timeline).ends) > _UNRECORDED_MAX:
                 _add_ends(repository, plan.catalog, timeline, segments)

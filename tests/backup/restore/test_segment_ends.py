@@ -1,12 +1,13 @@
 """An automatic restore from a copy of a repository records where its segments end, as the original had.
 
 A running node probes its repository, and caches the end of each log file in a record (`ProbeCache`, stored as
-records/log/seals-*). A copy lacks that record. The probe's `uses_parent` says whether a timeline without a
+records/log/seals-*). A copy lacks those ends. The probe's `uses_parent` says whether a timeline without a
 backup of its own can be restored through the files of its ancestors. The fixture `location` is an empty
 repository on each backend.
 """
 
 import errno
+import json
 import os
 from unittest.mock import Mock
 
@@ -98,23 +99,23 @@ def test_an_ordinary_start_reads_the_record_once_and_does_not_write_it(source, t
 
 
 @pytest.mark.parametrize("has_record", [True, False])
-def test_a_start_after_a_short_run_touches_the_parents_record_only_if_it_is_missing(
-    source, tmp_path, monkeypatch, has_record
-):
+def test_a_start_after_a_short_run_completes_the_parents_record(source, tmp_path, monkeypatch, has_record):
     history = restore_automatically(tmp_path / "first", source)
     with opened(str(source)) as (_, repository):
         ensure_history(repository.backend, history, is_new=True)
     [record] = source.glob("records/log/seals-*")
-    if not has_record:
-        record.unlink()
+    complete = record.read_bytes()
+    record.unlink()
+    if has_record:  # A copy has a record without the ends of the segments.
+        with opened(str(source)) as (_, repository):
+            ProbeCache().write(repository, history.records[-1].parent)
 
     with serving(source) as bucket:
         for name, value in bucket.environ.items():
             monkeypatch.setenv(name, value)
         restore_automatically(tmp_path / "second", LOCATION)
 
-    assert record.exists()
-    assert not bucket.downloads[str(record.relative_to(source))]
+    assert json.loads(record.read_bytes())["files"].keys() == json.loads(complete)["files"].keys()
 
 
 def test_an_operators_restore_records_nothing(source, tmp_path):

@@ -54,5 +54,6 @@ async def test_an_idle_node_has_nothing_to_upload_when_it_stops(cluster):
     await cluster.call("stop")
 
     assert replica.wal.synced.point.index == last.index + 1
-    assert storage.objects == before
+    changed = [key for key in storage.objects | before if storage.objects.get(key) != before.get(key)]
+    assert [key.rpartition("/")[2][:6] for key in changed] == ["seals-"]  # the record of the log's end
     assert cluster.is_uploaded()
