@@ -1,11 +1,11 @@
-"""A copy of a repository warns if `latest` cannot be restored from its target.
+"""A copy of a repository fails if `latest` cannot be restored from its target.
 
 For this check, the copy reads the headers of the target's log segments after the newest backup. It caches
 them at a remote target, unless they are few and small. `remember_log` fills the general cache of headers, as
 `expire` does.
 
 `write_aged(root, segments, per_backup)` writes a repository, `serving` runs a local S3 server that has a
-directory at LOCATION, and `caplog` collects the warnings.
+directory at LOCATION, and `caplog` collects warnings.
 """
 
 import shutil
@@ -16,8 +16,11 @@ import pytest
 from neumann import Repository
 from neumann.backends.keys import create_key_file
 from neumann.backup.files.access import opened
+from neumann.backup.files.copy_records import last_success
 from neumann.backup.files.header_cache import known_files, remember_log
-from neumann.errors import NeumannError, Unavailable
+from neumann.backup.files.probe_cache import LogEnd, record_end
+from neumann.errors import ArchiveGap, NeumannError, Unavailable
+from neumann.storage.wal.segment_file import scan_part
 from tests.support.aged_repository import add_part, write_aged
 from tests.support.bucket import LOCATION, serving
 from tests.support.cli import run_admin
@@ -58,7 +61,7 @@ def is_restorable(root):
 
 
 @pytest.mark.parametrize(
-    ("lost", "has_backups", "warns"),
+    ("lost", "has_backups", "fails"),
     [
         pytest.param([], True, False, id="intact"),
         pytest.param([5], True, False, id="a gap before the newest backup"),
@@ -70,27 +73,39 @@ def is_restorable(root):
         pytest.param(range(9), False, True, id="only the history file"),
     ],
 )
-def test_each_copy_warns_exactly_if_a_restore_is_refused(source, target, caplog, lost, has_backups, warns):
+def test_each_copy_fails_exactly_if_a_restore_is_refused(source, target, lost, has_backups, fails):
+    """Bug: it only warned, and counted as a successful copy."""
     lose(source, *lost)
     if not has_backups:
         shutil.rmtree(source / "snapshots")
 
     for _ in range(2):  # The second copy transfers nothing.
-        caplog.clear()
-        assert Repository(source).copy_to(target).ok
-        assert len(caplog.records) == warns
+        assert Repository(source).copy_to(target).ok != fails
+    with opened(str(source)) as (_, repository):
+        assert (last_success(repository, str(target), str) is None) == fails
     assert [path.name for path in segments(target)] == [path.name for path in segments(source)]
-    assert is_restorable(target) != warns
+    assert is_restorable(target) != fails
 
 
-def test_the_command_warns_despite_quiet_and_in_json(source, target, monkeypatch):
+def test_the_command_exits_as_the_restore_would(source, target, monkeypatch):
     lose(source, 7)
 
-    command = "backup-copy", target, "--repo", source, "--quiet"
-    quiet = run_admin(command, {}, monkeypatch)
-    [warning] = run_admin((*command, "--format", "json"), {}, monkeypatch).json["warnings"]
+    ended = run_admin(("backup-copy", target, "--repo", source, "--format", "json"), {}, monkeypatch)
 
-    assert (quiet.code, quiet.err) == (0, f"warning: {warning}\n")
+    assert ended.code == ArchiveGap.exit_code
+    assert len(ended.json["wrong"]) == 1
+
+
+def test_a_copy_fails_if_the_source_has_lost_its_recorded_end(source, target):
+    """Bug: the copy had no record of the end, so it restored less than its source would accept."""
+    part = add_part(source)
+    last = scan_part(part.read_bytes(), str(part))
+    with opened(str(source)) as (_, repository):
+        record_end(repository, last.header.timeline, LogEnd(last.last.index, last.last_time_ns))
+    part.unlink()
+
+    assert not Repository(source).copy_to(target).ok
+    assert not is_restorable(target)
 
 
 def test_a_backups_only_copy_needs_no_log(source, target, caplog):
@@ -100,10 +115,9 @@ def test_a_backups_only_copy_needs_no_log(source, target, caplog):
 
 
 @pytest.mark.parametrize("backups_only", [False, True])
-def test_only_a_full_copy_warns_about_a_source_without_its_log(source, target, caplog, backups_only):
+def test_only_a_full_copy_fails_for_a_source_without_its_log(source, target, backups_only):
     shutil.rmtree(source / "wal")
-    assert Repository(source).copy_to(target, backups_only=backups_only).ok
-    assert bool(caplog.records) != backups_only
+    assert Repository(source).copy_to(target, backups_only=backups_only).ok == backups_only
     assert is_restorable(target) == backups_only
 
 
@@ -114,7 +128,7 @@ def test_a_segment_that_only_the_target_still_has_is_no_gap(source, target, capl
     assert not caplog.records
 
 
-def test_a_source_that_is_being_written_raises_no_warning(source, target, caplog):
+def test_a_source_that_is_being_written_is_copied(source, target, caplog):
     """Its log is behind its newest backup at first, and then grows by a file at each step of the copy."""
     part = add_part(source)
     # Hold back the last five segments and a part (an unsealed segment), and let them arrive one by one.
@@ -130,13 +144,14 @@ def test_a_source_that_is_being_written_raises_no_warning(source, target, caplog
     assert not caplog.records
 
 
-def test_a_check_that_fails_is_a_warning_and_no_error(source, target, caplog, monkeypatch):
+def test_a_check_that_cannot_be_completed_fails_the_copy(source, target, monkeypatch):
     def fail(*_):
         raise Unavailable("the object store failed")
 
-    monkeypatch.setattr("neumann.backup.copy_check.latest_refusal", fail)
-    assert Repository(source).copy_to(target).ok
-    assert len(caplog.records) == 1
+    monkeypatch.setattr("neumann.backup.copy_check.require_latest", fail)
+    copied = Repository(source).copy_to(target)
+    assert not copied.ok
+    assert copied.backups
 
 
 @pytest.mark.parametrize("is_encrypted", [pytest.param(False, marks=pytest.mark.release), True])
@@ -145,7 +160,6 @@ def test_it_reads_only_unknown_segments_after_the_newest_backup(source, target, 
     if is_encrypted:
         key_file = str(source.with_name("key"))
         create_key_file(key_file)
-    lose(source, 7)
 
     with serving(target) as bucket:
         for name, value in bucket.environ.items():
@@ -182,28 +196,24 @@ def target_bucket(target, monkeypatch):
 
 
 @pytest.mark.parametrize("has_gap", [False, True])
-def test_a_copy_does_not_download_what_the_last_one_checked(long_source, target_bucket, caplog, has_gap):
+def test_a_copy_does_not_download_what_the_last_one_checked(long_source, target_bucket, has_gap):
     """Bug: each copy downloaded the log since the newest backup, until `expire` ran at the target."""
     if has_gap:
         lose(long_source, -2)
     Repository(long_source).copy_to(LOCATION)
     target_bucket.reset()
-    caplog.clear()
 
-    assert Repository(long_source).copy_to(LOCATION).ok
+    assert Repository(long_source).copy_to(LOCATION).ok != has_gap
 
     assert not [key for key in target_bucket.downloads if key.endswith(".wal")]
-    assert len(caplog.records) == has_gap
 
 
-def test_a_cached_segment_that_is_lost_raises_the_warning(long_source, target, target_bucket, caplog):
+def test_a_cached_segment_that_is_lost_fails_the_copy(long_source, target, target_bucket):
     Repository(long_source).copy_to(LOCATION)
     lose(long_source, -2)
     lose(target, -2)
 
-    Repository(long_source).copy_to(LOCATION)
-
-    assert len(caplog.records) == 1
+    assert not Repository(long_source).copy_to(LOCATION).ok
 
 
 def zero_second_half(path):
@@ -214,8 +224,8 @@ def zero_second_half(path):
 
 
 @pytest.mark.parametrize("is_repairable", [False, True])
-def test_a_cached_segment_that_failed_a_check_warns_unless_it_is_repaired(
-    long_source, target, caplog, is_repairable
+def test_a_cached_segment_that_failed_a_check_fails_the_copy_unless_it_is_repaired(
+    long_source, target, is_repairable
 ):
     Repository(long_source).copy_to(target)
     with opened(str(target), "") as (_, repository):
@@ -223,11 +233,8 @@ def test_a_cached_segment_that_failed_a_check_warns_unless_it_is_repaired(
     zero_second_half(segments(target)[-3])
     assert not Repository(target).verify().ok
     lose(target if is_repairable else long_source, -3)  # A copy replaces a segment only once it is deleted.
-    caplog.clear()
 
-    Repository(long_source).copy_to(target)
-
-    assert any("`latest`" in text for text in caplog.messages) != is_repairable
+    assert Repository(long_source).copy_to(target).ok == is_repairable
     assert is_restorable(target) == is_repairable
 
 
@@ -242,15 +249,14 @@ def test_a_copy_hides_no_corruption_from_a_quick_check(long_source, target, targ
     assert not Repository(location).verify(depth="quick").ok
 
 
-def test_a_cached_segment_in_cold_storage_raises_the_warning(long_source, target_bucket, caplog):
+def test_a_cached_segment_in_cold_storage_fails_the_copy(long_source, target_bucket):
     Repository(long_source).copy_to(LOCATION)
     name = segments(long_source)[-2].name
     target_bucket.cold.update(key for key in target_bucket.downloads if key.endswith(name))
 
-    assert Repository(long_source).copy_to(LOCATION).ok
+    [problem] = Repository(long_source).copy_to(LOCATION).problems
 
-    [warning] = caplog.messages
-    assert name in warning
+    assert name in str(problem)
 
 
 def test_a_copy_keeps_the_cached_evidence_of_a_lost_segment(long_source, target, target_bucket):

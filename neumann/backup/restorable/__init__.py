@@ -21,6 +21,7 @@ losses.py           records the known losses, which a restore of `latest` does n
 
 Whether `latest` has every write:
 
+latest.py           tells checks and copies whether `latest` can be restored
 lost_end.py         refuses `latest` if the end of the log is known to be missing
 evidence.py         finds how far the log went, according to a repository's records
 coverage.py         compares an archive with the running cluster

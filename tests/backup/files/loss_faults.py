@@ -1,7 +1,7 @@
 """A repository with three days of history, and faults that harm it without harming a restore of `latest`.
 
 The tests of known losses use both. A known loss is corrupt or missing data that an earlier check has
-recorded. Later checks list it, but pass.
+recorded. Later checks list it apart from new problems.
 
 `Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
 and archives a row, and takes a verified backup. The row of day 3 has the key "k3", and is written before the

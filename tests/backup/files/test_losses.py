@@ -1,6 +1,7 @@
-"""Corruption that `latest` does not need fails one check, shrinks the restorable windows, and is then known.
+"""Corruption that `latest` does not need shrinks the restorable windows, and becomes a known loss.
 
-A known loss is corrupt or missing data that an earlier check has recorded. Later checks list it, but pass.
+A known loss is corrupt or missing data that an earlier check has recorded. Later checks list it apart
+from new problems, and still fail.
 
 The fixture `months` and the FAULTS come from loss_faults.py. The repository has three daily backups, which
 follow the rows "k1", "k2" and "k3". The row "after" is only in the log after the newest one.
@@ -30,7 +31,7 @@ def restorable_indexes(repo):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_older_corruption_fails_once(months, tmp_path, fault):
+def test_older_corruption_becomes_a_known_loss(months, tmp_path, fault):
     repo = Repository(months.path)
     before = restorable_indexes(repo)
     intact = shutil.copytree(months.path, tmp_path / "intact", ignore=shutil.ignore_patterns("records"))
@@ -49,11 +50,13 @@ def test_older_corruption_fails_once(months, tmp_path, fault):
     for index in (min(after), max(after)):
         repo.restore(tmp_path / "plan", until_index=index, dry_run=True)
 
-    # Later checks pass, and list the loss.
-    later = repo.verify("restore")
-    assert later.ok
-    assert len(later.known_losses) == len(first.problems)
-    assert repo.verify("quick").ok
+    # Later checks keep failing. Bug: they passed, and the third one forgot a loss of the oldest log.
+    for _ in range(3):
+        later = repo.verify("restore")
+        assert not later.ok
+        assert not later.problems
+        assert len(later.known_losses) == len(first.problems)
+    assert not repo.verify("quick").problems
 
     # With the intact files back, the loss is forgotten.
     shutil.copytree(intact, months.path, dirs_exist_ok=True)
@@ -94,7 +97,7 @@ def test_what_latest_needs_fails_until_a_newer_backup_exists(months, part):
     months.pass_days(1)
     repo.verify("restore")  # the lost end is a gap now, which is new
     report = repo.verify("restore")
-    assert report.ok
+    assert not report.problems
     assert report.known_losses
     assert repo.list().backups[0].verified
 
@@ -116,7 +119,7 @@ def test_the_name_of_the_repository_does_not_decide_what_is_a_known_loss(months,
 
     assert not Repository(path).verify().ok
     later = Repository(path).verify()
-    assert later.ok
+    assert not later.problems
     assert later.known_losses
 
 
@@ -128,5 +131,5 @@ def test_a_check_of_the_recent_log_keeps_the_older_known_losses(months):
     verify.verify(months.repository(), verify.FULL._replace(cluster=False, since_ns=months.cluster.wall_ns))
 
     later = Repository(months.path).verify()
-    assert later.ok
+    assert not later.problems
     assert later.known_losses

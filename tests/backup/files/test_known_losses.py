@@ -1,6 +1,6 @@
-"""`verify --strict` and `drill --strict` fail for as long as they list a known loss.
+"""Checks fail for as long as they list a known loss.
 
-A known loss is corrupt or missing data that an earlier check has recorded. Later checks list it, but pass.
+A known loss is corrupt or missing data that an earlier check has recorded.
 The fixture `months` (three daily backups) and the FAULTS come from loss_faults.py.
 """
 
@@ -11,12 +11,14 @@ import time
 
 import pytest
 
+from neumann import Repository
 from neumann.backup.expire import expire
 from neumann.backup.retention.policy import DAY_NS, Keep
 from neumann.errors import ArchiveGap, Corrupt, NotFound, RefusedByState
 from tests.backup.files.loss_faults import FAULTS, oldest, segment_with
 from tests.support.bits import flip
 from tests.support.cli import run_admin
+from tests.support.histories import segment_files
 
 pytestmark = pytest.mark.integration
 
@@ -42,15 +44,14 @@ def expire_the_first_days(months):
     ("fault", "error"), [("gap", ArchiveGap), ("corrupt entry", Corrupt), ("corrupt table file", Corrupt)]
 )
 def test_a_known_loss_fails_until_it_is_gone(months, admin, tmp_path, fault, error, ending):
+    """Bug: only the first check failed."""
     intact = shutil.copytree(months.path, tmp_path / "intact", ignore=shutil.ignore_patterns("records"))
     FAULTS[fault](months)
 
-    # Without --strict, only the first check fails.
     assert admin("verify").code == error.exit_code
-    assert admin("verify").code == 0
 
     for check in CHECKS:
-        ended = admin(*check, "--strict")
+        ended = admin(*check)
         assert ended.code == error.exit_code, check
         assert ended.json["known_losses"]
         assert not ended.json["problems"]
@@ -60,12 +61,33 @@ def test_a_known_loss_fails_until_it_is_gone(months, admin, tmp_path, fault, err
     else:
         expire_the_first_days(months)
     for check in CHECKS:
-        ended = admin(*check, "--strict")
+        ended = admin(*check)
         assert ended.code == 0, ended.out
 
 
+def test_the_checks_of_the_log_fail_too_but_not_the_listing_or_an_intact_backup(months, admin):
+    FAULTS["corrupt entry"](months)
+    admin("verify")
+
+    assert admin("wal-verify").code == Corrupt.exit_code
+    assert admin("verify-checksums").code == Corrupt.exit_code
+    assert admin("backup-list").code == 0
+    assert admin("backup-verify").code == 0
+
+
+def test_a_loss_of_the_oldest_log_fails_until_later_log_has_expired(months):
+    """Bug: the second check erased the only record of those files, so the third one passed."""
+    segment_files(f"{months.path}/wal")[0].unlink()
+
+    for _ in range(3):
+        assert not Repository(months.path).verify().ok
+
+    expire_the_first_days(months)
+    assert Repository(months.path).verify().ok
+
+
 def printed(ended, name):
-    """Return the words of each command of this name in the remedies of a strict check."""
+    """Return the words of each command of this name in the remedies of a check."""
     return [shlex.split(command) for command in re.findall(rf"neumann-admin ({name} [^;\n]*)", ended.err)]
 
 
@@ -80,15 +102,15 @@ BACKUP_FAULTS = {
 @pytest.mark.parametrize("check", CHECKS, ids=" ".join)
 @pytest.mark.parametrize("fault", BACKUP_FAULTS)
 def test_the_printed_deletion_ends_the_loss_of_a_backup(months, admin, monkeypatch, fault, check):
-    """Bug: a strict check advised waiting for an expiry, which never came for a removed backup."""
+    """Bug: a check advised waiting for an expiry, which never came for a removed backup."""
     months.repository().write_record("backup", oldest(months).name, {"name": "first"})
     BACKUP_FAULTS[fault](months)
     assert admin("verify").code == Corrupt.exit_code
 
-    [deletion] = printed(admin(*check, "--strict"), "backup-delete")
+    [deletion] = printed(admin(*check), "backup-delete")
 
     assert run_admin(deletion, {}, monkeypatch).code == 0
-    assert admin(*check, "--strict").code == 0
+    assert admin(*check).code == 0
 
 
 def test_a_removed_backup_is_deleted_once_by_its_name(months, admin):
@@ -108,7 +130,7 @@ def test_a_removed_backup_is_deleted_even_if_its_record_is_corrupt(months, admin
     shutil.rmtree(directory)
 
     assert admin("backup-delete", directory.name).code == 0
-    assert admin("verify", "--strict").code == 0
+    assert admin("verify").code == 0
 
 
 def test_a_removed_backup_that_is_pinned_needs_force(months, admin):
@@ -122,7 +144,7 @@ def test_a_removed_backup_that_is_pinned_needs_force(months, admin):
     assert admin("verify").code == Corrupt.exit_code
 
     assert admin("backup-delete", "audit", "--force").code == 0
-    assert admin("verify", "--strict").code == 0
+    assert admin("verify").code == 0
     assert not months.repository().record_names("pin")
 
 
@@ -141,9 +163,9 @@ def test_the_printed_check_clears_an_intact_backup_that_once_failed(months, admi
     months.pass_days(1)
     assert admin("verify").code == 0
 
-    [check_again] = printed(admin("verify", "--depth", "quick", "--strict"), "backup-verify")
+    [check_again] = printed(admin("verify", "--depth", "quick"), "backup-verify")
     assert run_admin(check_again, {}, monkeypatch).code == 0
-    assert admin("verify", "--depth", "quick", "--strict").code == 0
+    assert admin("verify", "--depth", "quick").code == 0
 
 
 def test_a_failed_copy_leads_to_the_end_of_a_loss_at_its_source(months, admin, tmp_path, monkeypatch):
@@ -166,7 +188,7 @@ def test_lost_log_is_left_to_expire(months, admin):
     FAULTS["gap"](months)
     admin("verify")
 
-    ended = admin("verify", "--strict")
+    ended = admin("verify")
 
     assert not printed(ended, "backup-delete")
     [plan] = printed(ended, "expire")
@@ -179,7 +201,4 @@ def test_the_metrics_of_a_drill_agree_with_its_exit_code(months, admin, tmp_path
     admin("verify")
 
     admin("drill", "--textfile", metrics)
-    assert "neumann_drill_success 1" in metrics.read_text()
-
-    admin("drill", "--textfile", metrics, "--strict")
     assert "neumann_drill_success 0" in metrics.read_text()
