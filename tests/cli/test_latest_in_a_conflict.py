@@ -89,7 +89,8 @@ def test_expire_advises_ending_the_conflict_instead_of_another_check(site):
     assert "timeline-retire" in site.admin("expire").out
 
 
-def test_the_most_recent_backup_of_any_side_is_checked_and_pinned_but_not_deleted(site, caplog):
+def test_the_most_recent_backup_of_any_side_is_checked_but_neither_pinned_nor_deleted(site):
+    """Bug: `backup-pin latest` guessed a side, so the wanted backup could expire."""
     for side in ("rehearsal", "production"):
         backup = site.run(side)
 
@@ -98,10 +99,9 @@ def test_the_most_recent_backup_of_any_side_is_checked_and_pinned_but_not_delete
         assert checked.code == 0
         assert checked.json["id"] == backup
         assert warning in checked.err
-        assert site.admin("backup-pin", "latest").json["id"] == backup
-        assert warning in caplog.messages
 
         before = files_in(site.repo)
+        assert site.admin("backup-pin", "latest").code == BadInput.exit_code
         assert site.admin("backup-delete", "latest", "--force").code == BadInput.exit_code
         assert files_in(site.repo) == before
 

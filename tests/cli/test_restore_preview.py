@@ -56,17 +56,19 @@ def restore(admin, stores, tmp_path, monkeypatch):
     ],
 )
 def test_a_dry_run_names_the_refusal_and_changes_nothing(restore, tmp_path, options):
+    """Bug: it exited with 0. It still does without a destination, where it tests only the archive."""
     before = contents_of(tmp_path), sorted(tmp_path.rglob("*"))
 
     text = restore(f"{options} --dry-run")
     preview = restore(f"{options} --dry-run --format json")
 
-    assert text.code == preview.code == 0
     assert (contents_of(tmp_path), sorted(tmp_path.rglob("*"))) == before
 
     # The real restore is refused with the predicted error.
     refusal = preview.json["refusal"]
-    assert refusal["code"] == restore(f"{options} --format json").error["code"]
+    real = restore(f"{options} --format json")
+    assert refusal["code"] == real.error["code"]
+    assert text.code == preview.code == (real.code if options else 0)
     assert refusal["remedy"] in text.out.splitlines()[-1]
 
 
@@ -95,13 +97,10 @@ def test_a_directory_that_cannot_be_created(stores, tmp_path):
     assert run(command).code
 
 
-def test_python_has_the_refusal_in_its_notes(stores):
-    repository = neumann.Repository(stores / "repo")
-    preview = repository.restore(stores / "other", until="latest", dry_run=True)
-
-    with pytest.raises(neumann.errors.WrongHistory) as refused:
-        repository.restore(stores / "other", until="latest")
-    assert str(refused.value) in preview.notes[-1]
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_a_dry_run_in_python_raises_the_refusal(stores, dry_run):
+    with pytest.raises(neumann.errors.WrongHistory):
+        neumann.Repository(stores / "repo").restore(stores / "other", until="latest", dry_run=dry_run)
 
 
 @pytest.mark.parametrize(

@@ -26,5 +26,5 @@ lost_end.py         refuses `latest` if the end of the log is known to be missin
 evidence.py         finds how far the log went, according to a repository's records
 coverage.py         compares an archive with the running cluster
 newest_backup.py    resolves `latest` in a backups-only copy
-latest_warnings.py  says what a restore of the backup `latest` leaves out
+newest_state.py     refuses the backup `latest` unless it is the newest state
 """

@@ -1,7 +1,6 @@
 """Predicts whether a restore whose dry run has found a good plan would be refused, or would change nothing.
 
-A dry run only reports it, because scripts use the exit code to check the archive. It takes no lock and
-queries no peer, because the cluster may still run.
+It takes no lock and queries no peer, because the cluster may still run.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A restore with `--wal-dir DIR/wal` also uses its sibling `DIR/snapshots`, although no option names it.
 
-These snapshots may shorten the replay or replace lost log. They never change the result or prevent a restore.
-"It" in a test's name is that directory.
+These snapshots may shorten the replay or replace lost log. They never change the result, and prevent only a
+`latest` that would end before them. "It" in a test's name is that directory.
 
 In the fixture `cluster`, the keys "a", "b" and "c" are written at the indexes 1, 3 and 5, which are
 `cluster.frames[0]`, `[2]` and `[4]`. In a plan, `path.snapshot.directory` is empty if the whole log is
@@ -12,17 +12,23 @@ from __future__ import annotations
 
 import errno
 import os
+import re
+import shlex
 import shutil
 from pathlib import Path
 
 import pytest
 
+from neumann import Repository
+from neumann.backends.keys import create_key_file
 from neumann.backup.archive.targets import LATEST, parse_target
+from neumann.backup.files.access import opened
+from neumann.backup.files.extent import note_log
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.notes import warnings_in
 from neumann.backup.restore.prepare import planned_restore
 from neumann.backup.restore.sibling_snapshots import sibling_of
-from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, InUse
+from neumann.errors import ArchiveGap, BadInput, BeyondArchive, Corrupt, InUse
 from neumann.format import journal
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.names import Paths, table_name
@@ -123,13 +129,68 @@ def test_the_log_replaces_snapshots_that_fail_during_the_restore(cluster, fault)
     assert plan.notes
 
 
-def test_a_later_state_is_only_a_warning(cluster, tmp_path):
+def replay(cluster, monkeypatch, *words):
+    """Run `wal-replay` on the fixture's log, into a new directory."""
+    source = ("--wal-dir", cluster.archive, "--to", f"{cluster.root}-restored", "--format", "json")
+    return run_admin(("wal-replay", *source, *words), {}, monkeypatch)
+
+
+@pytest.mark.parametrize(("option", "keys"), [("--snapshot-dir", "abc"), ("--until-index", "ab")])
+def test_a_later_state_refuses_latest_with_both_ways_out(cluster, monkeypatch, option, keys):
+    """Bug: the restore only warned, and left out the later rows."""
     segment_files(cluster.archive)[-1].unlink()
 
-    keys, plan = restore(cluster, LATEST)
+    refused = replay(cluster, monkeypatch, "--until", "latest")
+    assert refused.code == ArchiveGap.exit_code
 
-    assert keys == "ab"
-    assert f"--snapshot-dir {tmp_path}/backups/snapshots" in plan.notes[-1]
+    [value] = re.findall(rf"{option} ([^\s;]+)", refused.error["remedy"])
+    target = ("--until", "latest") if option == "--snapshot-dir" else ()
+    assert replay(cluster, monkeypatch, *target, option, value).code == 0
+    assert "".join(sorted(key for _, key in rows_in(DISK, f"{cluster.root}-restored"))) == keys
+
+
+def test_a_later_state_that_is_damaged_refuses_latest_too(cluster, tmp_path):
+    segment_files(cluster.archive)[-1].unlink()
+    next((tmp_path / "backups/snapshots" / cluster.manifest.snapshot_id).glob("*.table")).unlink()
+
+    with pytest.raises(ArchiveGap):
+        restore(cluster, LATEST)
+
+
+@pytest.mark.parametrize("names_snapshots", [False, True])
+def test_the_records_beside_the_log_show_its_lost_end(cluster, tmp_path, monkeypatch, names_snapshots):
+    """Bug: only --repo read them, so --wal-dir succeeded without the last row."""
+    cluster.put("d", 1)
+    cluster.seal()
+    with opened(f"{tmp_path}/backups") as (_, repository):
+        note_log(repository)
+    segment_files(cluster.archive)[-1].unlink()
+
+    options = ("--snapshot-dir", tmp_path / "backups/snapshots") if names_snapshots else ()
+    refused = replay(cluster, monkeypatch, "--until", "latest", *options)
+    assert refused.code == ArchiveGap.exit_code
+    checked = run_admin(("wal-verify", "--wal-dir", cluster.archive, *options), {}, monkeypatch)
+    assert checked.code == ArchiveGap.exit_code
+
+    command = shlex.split(refused.error["remedy"].rpartition("neumann-admin")[2])
+    assert run_admin(command, {}, monkeypatch).code == 0
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("log", ["wal", "encrypted/wal"])
+def test_the_log_of_an_encrypted_repository_leads_to_repo(cluster, tmp_path, monkeypatch, log):
+    """Bug: the intact log was reported as missing or corrupt."""
+    key, vault = tmp_path / "key", tmp_path / "vault"
+    create_key_file(str(key))
+    vault.mkdir()
+    Repository(tmp_path / "backups").copy_to(Repository(vault, encryption_key_file=key))
+    words = ("wal-replay", "--until", "latest", "--encryption-key-file", key, "--to", tmp_path / "to")
+
+    refused = run_admin((*words, "--wal-dir", vault / log), {}, monkeypatch)
+
+    assert refused.code == BadInput.exit_code
+    assert f"--repo {vault}" in refused.err
+    assert run_admin((*words, "--repo", vault), {}, monkeypatch).code == 0
 
 
 def test_a_target_before_all_snapshots_is_refused_with_their_window(cluster):
@@ -365,9 +426,11 @@ def test_corruption_does_not_lead_to_a_timeline_without_log(cluster, tmp_path, m
         shutil.copytree(snapshot, tmp_path / "backups/snapshots" / snapshot.name)
     shutil.rmtree(root)
 
-    # With an intact log, `latest` still means the first timeline.
-    assert restored_keys(cluster, LATEST) == "abc"
-    shutil.rmtree(root)
+    # With an intact log, `latest` does not follow the second timeline either, but asks for a choice.
+    option = f"--timeline {cluster.manifest.history.timeline}"
+    with pytest.raises(ArchiveGap) as refused:
+        restore(cluster, LATEST)
+    assert option in refused.value.remedy
 
     # With a corrupt segment the restore is refused, and does not fall back to the second timeline.
     path = corrupt(segment_files(cluster.archive)[1], fault)
@@ -377,7 +440,6 @@ def test_corruption_does_not_lead_to_a_timeline_without_log(cluster, tmp_path, m
     assert not Path(root).exists()
 
     # The remedy names the first timeline, and that works.
-    option = f"--timeline {cluster.manifest.history.timeline}"
     assert option in refused.value.remedy
     words = ("wal-replay", "--wal-dir", cluster.archive, "--until", "latest", "--to", root, *option.split())
     assert run_admin(words, {}, monkeypatch).code == 0

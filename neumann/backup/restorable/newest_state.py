@@ -1,10 +1,10 @@
-"""Warns if a restore of the backup `latest` may not restore what the operator expects.
+"""Refuses a restore of the backup `latest` unless that backup is the newest state.
 
-`restore latest` chooses the complete backup with the highest index, so it can bring the newer state back
-after a restore of an older backup. But that backup may hold writes that a restore has undone. The command is
-also easily confused with `--until latest`, which replays the log after the backup too.
+`restore latest` means the complete backup with the highest index, without any log. It is easily confused with
+`--until latest`, which replays the later writes too. It is not made to mean that, because an operator who
+wants to return to the last backup would get the bad writes back.
 
-The restore needs nothing of what this module reads, so a failure to read is one more warning.
+A *doubt* is a reason why the backup may not be the newest state. A file that cannot be read is one too.
 """
 
 from __future__ import annotations
@@ -22,30 +22,33 @@ from neumann.backup.files.repository import BACKUP, Backup, RepositoryFiles, com
 from neumann.backup.restorable.evidence import require_end
 from neumann.backup.restorable.path import snapshots_in
 from neumann.env.scratch import Spool
-from neumann.errors import NeumannError
+from neumann.errors import NeumannError, RefusedByState
 from neumann.format import names
 from neumann.format.history import History
-from neumann.remedy import admin_command, repository_options
 
 
-def latest_warnings(
+def require_newest_state(
     repository: RepositoryFiles, backup: Backup, running: Running, downloads: Spool | None = None
-) -> list[str]:
-    """Return the warnings for a restore that has chosen this backup as `latest`."""
-    warnings: list[str] = []
+) -> None:
+    """Raise RefusedByState unless this backup, which was chosen as `latest`, is the newest state."""
+    doubts: list[str] = []
     try:
-        warnings.extend(_lost_backup_warnings(repository, backup))
+        doubts.extend(_lost_backups(repository, backup))
+        doubts.extend(_timeline_doubts(repository, backup, running, downloads))
     except (NeumannError, OSError) as error:
-        warnings.append(f"cannot tell whether a backup after {backup.id} is lost: {_cause(error)}")
-    try:
-        warnings.extend(_timeline_warnings(repository, backup, running, downloads))
-    except (NeumannError, OSError) as error:
-        warnings.append(_unknown_writes(backup, _cause(error)))
-    return warnings
+        doubts.append(_unknown_writes(error.message if isinstance(error, NeumannError) else str(error)))
+
+    if doubts:
+        raise RefusedByState(
+            f"`latest` names backup {backup.id}, which may not be the newest state: {'; '.join(doubts)}",
+            remedy="to restore the newest state, replace `latest` with --until latest; to restore only that "
+            f"backup, replace it with {backup.id}",
+            detail={"reason": "not_newest_state", "backup": backup.id},
+        )
 
 
-def _lost_backup_warnings(repository: RepositoryFiles, backup: Backup) -> Iterator[str]:
-    """Yield a warning for each later backup that is lost.
+def _lost_backups(repository: RepositoryFiles, backup: Backup) -> Iterator[str]:
+    """Yield a doubt for each later backup that is lost.
 
     A backup's record is written last and deleted first, so a record without a complete backup shows a loss.
     """
@@ -58,16 +61,13 @@ def _lost_backup_warnings(repository: RepositoryFiles, backup: Backup) -> Iterat
 
     for name in later:
         if name not in complete:
-            yield (
-                f"the later backup {name} is missing or incomplete, so `latest` means {backup.id}; "
-                "if this repository is a copy, finish copying it first"
-            )
+            yield f"the later backup {name} is missing or incomplete"
 
 
-def _timeline_warnings(
+def _timeline_doubts(
     repository: RepositoryFiles, backup: Backup, running: Running, downloads: Spool | None
 ) -> Iterator[str]:
-    """Yield warnings if timelines conflict, or the backup may not be the current timeline's newest state."""
+    """Yield doubts if timelines conflict, or the backup may not be the current timeline's newest state."""
     # Read the repository as a check does. The catalog of the restore's plan may lack the timelines of some
     # backups.
     backups = repository.backups(with_records=False)
@@ -77,51 +77,39 @@ def _timeline_warnings(
 
     if len(candidates) > 1:
         named = " and ".join(str(history.timeline) for history in candidates)
-        listing = admin_command("backup-list", *repository_options(repository.location, repository.key_file))
-        yield (
-            f"the timelines {named} conflict, so backup {backup.id} may lack writes that you need; "
-            f"to see the sides, run {listing}"
-        )
+        yield f"the timelines {named} conflict"
 
     if checked.id != backup.id:
-        yield (
-            f"backup {backup.id} has the highest index, but may come from an abandoned timeline or a "
-            f"rehearsal; `backup-verify latest` checks {checked.id}: to restore that backup, give its id"
-        )
+        yield f"it may come from an abandoned timeline or a rehearsal, unlike backup {checked.id}"
     elif not candidates:
-        yield _unknown_writes(backup, "every timeline in the repository is fenced or retired")
+        yield _unknown_writes("every timeline in the repository is fenced or retired")
     elif len(candidates) == 1 and not backups_only.is_on(catalog.names):
-        yield from _later_log_warnings(repository, catalog, backup, candidates[0])
+        yield from _log_doubts(repository, catalog, backup, candidates[0])
 
 
-def _later_log_warnings(
+def _log_doubts(
     repository: RepositoryFiles, catalog: Catalog, backup: Backup, live: History
 ) -> Iterator[str]:
-    """Yield warnings if the `live` timeline has, or may have, writes that the backup lacks.
+    """Yield doubts if the `live` timeline has, or may have, writes that the backup lacks.
 
     Raises ArchiveGap if a record shows that the end of the log is lost.
     """
     index = backup.published.index
     writes = {writes_in(catalog, span) for span in _spans_after(catalog, live, index)}
 
-    # The advice is often read after the restore, when `latest` alone means the restored timeline.
-    target = f"--until latest --timeline {live.timeline}"
     if not complete_on(live, [backup]):
-        yield (
-            f"backup {backup.id} is not in the history of the current timeline, {live.timeline}; "
-            f"to restore that timeline, use {target}"
-        )
+        yield f"it is not in the history of the current timeline, {live.timeline}"
     elif Writes.SOME in writes:
-        yield f"the log has writes after backup {backup.id}; to restore them too, use {target}"
+        yield "the log has later writes"
     elif Writes.UNKNOWN in writes:
-        yield _unknown_writes(backup, "a part of the later log is missing or unreadable")
+        yield _unknown_writes("a part of the later log is missing or unreadable")
     elif catalog.is_empty and _expects_log(repository, backup):
-        yield _unknown_writes(backup, describe_lost_log(catalog.directory, backup.id))
+        yield _unknown_writes(describe_lost_log(catalog.directory, backup.id))
     else:
         # The log shows no later write, but a later timeline or the end of the log may be lost.
         for lost in lost_timelines(repository, catalog, index):
             if lost.supersedes(catalog, live):
-                yield _unknown_writes(backup, str(lost))
+                yield _unknown_writes(str(lost))
         snapshots, _ = snapshots_in(repository.files, repository.snapshots, [backup.id])
         require_end(repository, catalog, snapshots, live, lost=())
 
@@ -147,13 +135,8 @@ def _spans_after(catalog: Catalog, live: History, index: int) -> Iterator[Span]:
     yield Span(newest.timeline, after_index)
 
 
-def _unknown_writes(backup: Backup, cause: str) -> str:
-    return f"cannot tell whether there are writes after backup {backup.id}: {cause}"
-
-
-def _cause(error: NeumannError | OSError) -> str:
-    """Return the error's message without its remedy, which is meant for a command that has failed."""
-    return error.message if isinstance(error, NeumannError) else str(error)
+def _unknown_writes(cause: str) -> str:
+    return f"there may be later writes, because {cause}"
 
 
 def _raise(error: Exception) -> None:

@@ -1,6 +1,6 @@
-"""`restore latest` takes the complete backup with the highest index, and warns of what that leaves out.
+"""`restore latest` means the newest backup, and is refused unless that is the newest state too.
 
-Unlike `restore --until latest`, it replays no log. The warning advises that option only where it would help.
+Bug: it only warned, and dropped every write after that backup.
 
 `Months` (tests/support/months.py) builds a repository on a simulated clock that starts at T0. Each day writes
 and archives a row, and takes a verified backup. `note_log` records the ends of the archived log, so that
@@ -16,15 +16,13 @@ from neumann.backup.archive.claim import record_use
 from neumann.backup.archive.running import NOT_RUNNING
 from neumann.backup.files.extent import note_log
 from neumann.backup.files.repository import BACKUP
-from neumann.backup.restorable.latest_warnings import latest_warnings
-from neumann.backup.restore.notes import warnings_in
+from neumann.backup.restorable.newest_state import require_newest_state
+from neumann.errors import RefusedByState
 from neumann.format import names
 from neumann.format.manifest import Archiving
 from tests.support.cli import run_admin
 from tests.support.histories import Cluster, segment_files
 from tests.support.months import Months
-
-ADVICE = "--until latest"
 
 
 @pytest.fixture
@@ -49,27 +47,23 @@ def older(months):
 
 @pytest.fixture
 def restore(months, monkeypatch):
-    """A function that runs `neumann-admin restore`, and returns its warnings."""
+    """A function that runs `neumann-admin restore`, and returns the message of its refusal, or ""."""
 
     def run(expected, backup="latest", repo=months.path):
-        """Assert that the restore reaches the backup `expected`, and prints its warnings despite --quiet."""
-        words = (
-            "restore",
-            backup,
-            "--repo",
-            repo,
-            "--to",
-            months.root / f"restored-{backup}",
-            "--node-id",
-            "n1",
+        """Assert that the restore reaches the backup `expected`, or else that it names the alternatives."""
+        to = months.root / f"restored-{backup}"
+        result = run_admin(
+            ("restore", backup, "--repo", repo, "--to", to, "--format", "json"), {}, monkeypatch
         )
-        result = run_admin((*words, "--quiet", "--format", "json"), {}, monkeypatch)
 
-        assert result.code == 0, result
-        assert result.json["restored"]["index"] == expected.index
-        warnings = warnings_in(result.json["plan"]["notes"])
-        assert all(warning in result.err for warning in warnings)
-        return warnings
+        if result.code == 0:
+            assert result.json["restored"]["index"] == expected.index
+            return ""
+        assert result.code == RefusedByState.exit_code, result
+        assert not to.exists()
+        assert "--until latest" in result.error["remedy"]
+        assert f" {expected.index}-" in result.error["remedy"]
+        return result.error["error"]
 
     return run
 
@@ -86,27 +80,27 @@ def roll_back(months, index):
     months.cluster.seal()
 
 
-def test_an_idle_log_is_no_reason_to_warn(months, newest, restore):
+def test_an_idle_log_is_no_reason_to_refuse(months, newest, restore):
     months.cluster.seal()
     note_log(months.repository())
     assert not restore(newest)
 
 
-def test_a_store_without_an_archive_gets_no_warning(months, restore):
+def test_a_store_without_an_archive_is_restored(months, restore):
     months.cluster.manifest = months.cluster.manifest._replace(archiving=Archiving(False, 0))
     months.pass_days(1)
     shutil.rmtree(months.path / "wal")
     assert not restore(months.cluster.manifest.point)
 
 
-def test_a_repository_that_never_had_the_log_gets_no_warning(months, newest, restore):
+def test_a_repository_that_never_had_the_log_is_restored(months, newest, restore):
     """This is what `backup --repo` leaves if the cluster archives its log elsewhere."""
     shutil.rmtree(months.path / "wal")
     note_log(months.repository())
     assert not restore(newest)
 
 
-def test_a_backups_only_copy_gets_no_warning(months, newest, restore):
+def test_a_backups_only_copy_is_restored(months, newest, restore):
     copy = months.root / "copy"
     copy.mkdir()
     assert Repository(months.path).copy_to(copy, backups_only=True).ok
@@ -114,7 +108,7 @@ def test_a_backups_only_copy_gets_no_warning(months, newest, restore):
 
 
 @pytest.mark.parametrize("writer", range(3))
-def test_it_warns_of_later_writes_on_any_timeline_of_the_lineage(months, newest, restore, writer):
+def test_it_is_refused_for_later_writes_on_any_timeline_of_the_lineage(months, newest, restore, writer):
     # Three timelines continue each other, and only one of them writes.
     for number in range(3):
         if number:
@@ -122,26 +116,11 @@ def test_it_warns_of_later_writes_on_any_timeline_of_the_lineage(months, newest,
         if number == writer:
             archive_a_write(months.cluster)
 
-    [warning] = restore(newest)
-    assert ADVICE in warning
-    assert not restore(newest, newest.id), "a backup that is named by its id needs no warning"
+    assert restore(newest)
+    assert not restore(newest, newest.id), "a backup that is named by its id is restored"
 
 
-def test_the_advice_holds_after_the_restore(months, newest, restore, monkeypatch):
-    """Bug: it was `--until latest`, which by then meant the timeline that lacks those writes."""
-    archive_a_write(months.cluster)
-    last_write = months.cluster.log.last.index - 1  # The seal follows it.
-    [warning] = restore(newest)
-    roll_back(months, newest.index)
-
-    advice = warning[warning.index(ADVICE) :].split()
-    words = "restore", *advice, "--repo", months.path, "--to", months.root / "advised", "--format", "json"
-
-    assert run_admin(words, {}, monkeypatch).json["plan"]["cut"]["timeline"] == advice[-1]
-    assert run_admin(words, {}, monkeypatch).json["restored"]["index"] >= last_write
-
-
-def test_it_does_not_advise_writes_that_a_restore_has_dropped(months, newest, restore):
+def test_writes_that_a_restore_has_dropped_do_not_count(months, newest, restore):
     archive_a_write(months.cluster)
     roll_back(months, newest.index)
     roll_back(months, months.cluster.log.last.index)
@@ -149,22 +128,21 @@ def test_it_does_not_advise_writes_that_a_restore_has_dropped(months, newest, re
     assert not restore(newest)
 
 
-def test_it_takes_an_abandoned_backup_and_names_the_one_that_checks_use(months, newest, older, restore):
+def test_it_refuses_an_abandoned_backup_and_names_the_one_that_checks_use(months, newest, older, restore):
     roll_back(months, older.index)
     archive_a_write(months.cluster)
 
-    [warning] = restore(newest)
-    assert f" {older.id}" in warning
-    assert ADVICE not in warning
+    refusal = restore(newest)
+    assert f" {older.id}" in refusal
 
 
-def test_it_warns_if_a_restore_has_abandoned_every_backup(months, newest, restore):
+def test_it_is_refused_if_a_restore_has_abandoned_every_backup(months, newest, restore):
     roll_back(months, 1)
-    [warning] = restore(newest)
-    assert str(months.cluster.manifest.history.timeline) in warning
+    refusal = restore(newest)
+    assert str(months.cluster.manifest.history.timeline) in refusal
 
 
-def test_a_conflict_with_a_rehearsal_is_only_a_warning(months, restore):
+def test_a_conflict_with_a_rehearsal_is_refused(months, restore):
     production = months.cluster
     root = months.root / "rehearsal"
     Repository(months.path).restore(root, until="latest")
@@ -172,14 +150,14 @@ def test_a_conflict_with_a_rehearsal_is_only_a_warning(months, restore):
     rehearsal.seal()
     months.pass_days(1)
 
-    [warning] = restore(production.manifest.point)
-    assert all(str(side.manifest.history.timeline) in warning for side in (production, rehearsal))
+    refusal = restore(production.manifest.point)
+    assert all(str(side.manifest.history.timeline) in refusal for side in (production, rehearsal))
 
 
 @pytest.mark.parametrize(
     "damage", ["garbage", "unreadable", "gap", "lost end", "lost timeline", "lost archive", "lost stream"]
 )
-def test_it_warns_if_damage_hides_the_later_writes(months, newest, restore, damage):
+def test_it_is_refused_if_damage_hides_the_later_writes(months, newest, restore, damage):
     months.cluster.seal()
     if damage == "lost timeline":
         roll_back(months, newest.index)
@@ -213,8 +191,7 @@ def test_it_warns_if_damage_hides_the_later_writes(months, newest, restore, dama
             record_use(months.repository().backend, months.cluster.manifest.history)
             shutil.rmtree(months.path / "wal")
 
-    [warning] = restore(newest)
-    assert ADVICE not in warning
+    assert restore(newest)
 
 
 @pytest.mark.parametrize("lost", ["directory", "manifest", "*.table"])
@@ -224,24 +201,25 @@ def test_it_names_a_later_backup_that_is_lost(months, newest, older, restore, lo
     else:
         next(months.path.glob(f"snapshots/{newest.id}/{lost}")).unlink()
 
-    on_backup, on_log = restore(older)
-    assert newest.id in on_backup
-    assert ADVICE in on_log
+    assert newest.id in restore(older)
 
 
 def test_a_deleted_or_unfinished_backup_is_not_lost(months, newest, older, restore):
     shutil.copytree(newest.path, months.path / "snapshots/99-1", ignore=shutil.ignore_patterns("manifest"))
     Repository(months.path).delete(newest.id, force=True)
 
-    [warning] = restore(older)
-    assert ADVICE in warning
+    refusal = restore(older)
+    assert refusal  # for the writes in the log
+    assert newest.id not in refusal
+    assert "99-1" not in refusal
 
 
-def test_it_warns_if_the_records_of_backups_cannot_be_listed(months, newest):
+def test_it_is_refused_if_the_records_of_backups_cannot_be_listed(months, newest):
     repository = months.repository()
     backup = repository.find(newest.id)
     records = months.path / "records" / BACKUP
     shutil.rmtree(records)
     records.symlink_to(months.root / "unmounted")
 
-    assert len(latest_warnings(repository, backup, NOT_RUNNING)) == 1
+    with pytest.raises(RefusedByState):
+        require_newest_state(repository, backup, NOT_RUNNING)
