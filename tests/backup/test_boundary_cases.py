@@ -337,7 +337,7 @@ def test_new_files_do_not_hide_the_loss_of_the_first_segment(months, offsite, mo
 
     checked = Repository(offsite.location)
     assert [type(error) for error in checked.verify().problems] == [ArchiveGap]
-    assert checked.verify().ok, "the gap is now a known loss"
+    assert not checked.verify().problems, "the gap is now a known loss"
 
 
 def test_a_check_by_a_fast_clock_does_not_hide_a_later_failure(months):

@@ -4,7 +4,7 @@
 conflict of TIMELINES, or on the NODE beside the command.
 
 `errors_to_record()` says why the backup has failed: [] if it has passed, and None if it has done neither.
-`losses_to_record()` become known losses, which `excuse` lets later checks pass over.
+`losses_to_record()` become known losses, which `excuse` separates from new problems.
 """
 
 import pytest

@@ -105,7 +105,9 @@ def wait_for_peers_notes(cluster: Cluster, *node_ids: str) -> None:
 def test_a_restore(cluster: Cluster) -> None:
     n1, n4, n5 = cluster.members
     restore = "restore", "--until-name", "good"
-    assert current_peers_line(cluster) in n1.must_admin(*restore, "--dry-run")
+    preview = n1.admin(*restore, "--dry-run")
+    assert preview.code == EXIT_IN_USE
+    assert current_peers_line(cluster) in preview.out
 
     # The restore is refused while the added members run.
     n1.stop()

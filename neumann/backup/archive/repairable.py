@@ -1,7 +1,7 @@
 """Distinguishes damage that an operator can repair from a loss of data.
 
-A loss that a check has reported may stop failing later checks (restorable/losses.py). Repairable damage must
-keep failing them, so every error about a file that is not lost log or backup data needs `mark_repairable`.
+A loss that a check has reported becomes a known loss (restorable/losses.py). Repairable damage must stay a
+problem, so every error about a file that is not lost log or backup data needs `mark_repairable`.
 """
 
 from __future__ import annotations

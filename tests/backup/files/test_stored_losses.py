@@ -1,6 +1,6 @@
 """Known losses are stored as fields, and the messages that release 0.3.0 stored are still understood.
 
-A known loss is corrupt or missing data that an earlier check has recorded. Later checks list it, but pass.
+A known loss is corrupt or missing data that an earlier check has recorded.
 The fixture `months` (three daily backups) and most faults come from loss_faults.py.
 """
 
@@ -42,7 +42,7 @@ def test_a_loss_is_known_from_the_record_of_0_3_0_and_from_fields(months, fault)
 
     def assert_losses_are_known():
         report = repo.verify(record=False)
-        assert report.ok
+        assert not report.problems
         assert len(report.known_losses) == reported
         assert read_losses(files).segments == segments
 

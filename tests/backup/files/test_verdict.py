@@ -1,7 +1,7 @@
 """The state of a backup for each combination of records, and the agreement of the commands that show it.
 
 `verdict_of` derives the state from the checks of a backup and from what else the repository has recorded. A
-known loss is corrupt or missing data that an earlier check has recorded. Later checks list it, but pass.
+known loss is corrupt or missing data that an earlier check has recorded.
 
 The fixture `months` (loss_faults.py) is a repository with three daily backups.
 """
@@ -73,18 +73,18 @@ def test_the_blamed_file_does_not_depend_on_the_wording(message):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    ("bad", "code"),  # the positions of the corrupt backups, newest first, and the exit code of `verify`
-    [([0, 1, 2], Corrupt.exit_code), ([0], Corrupt.exit_code), ([2], 0)],
+    "bad",  # the positions of the corrupt backups, newest first
+    [[0, 1, 2], [0], [2]],
     ids=["all", "newest", "oldest"],
 )
 @pytest.mark.parametrize("has_only_marks", [False, True])
-def test_the_listing_counts_bad_backups_as_known_losses(months, monkeypatch, bad, code, has_only_marks):
+def test_the_listing_counts_bad_backups_as_known_losses(months, monkeypatch, bad, has_only_marks):
     """Bug: it showed every backup as corrupt, and reported no problem."""
     repository = months.repository()
     for backup in (repository.backups()[number] for number in bad):
         corrupt(Path(backup.published.path, min(backup.tables)))
         assert not verify(repository, ONE_BACKUP._replace(backup=backup.id)).ok
-    assert run_admin(["verify", "--repo", months.path], {}, monkeypatch).code == code
+    assert run_admin(["verify", "--repo", months.path], {}, monkeypatch).code == Corrupt.exit_code
     if has_only_marks:  # Only the marks on the corrupt table files remain.
         for record in [months.path / "records/log/losses.json", *months.path.glob("records/check/*")]:
             record.unlink()

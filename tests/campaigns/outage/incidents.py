@@ -170,6 +170,7 @@ def corrupt_repository(site: Site) -> Iterator[State]:
     """The backups and the newest archived segment are corrupt, while the cluster has no quorum."""
     site.kill("n2", "n3")  # A leader would repair it.
     site.wait_verdict("n1", "DOWN")
+    shutil.copytree(site.repo / "wal", site.root / remedies.INTACT_LOG)
     _corrupt([*site.repo.glob("snapshots/*/*.table"), max(site.repo.glob("wal/*.wal"))])
     # The drill records its failure, so it gets a copy: the tools must find the corruption themselves.
     copy = shutil.copytree(site.repo, site.new_directory() / "repo", symlinks=True)

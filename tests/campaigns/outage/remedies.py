@@ -12,6 +12,9 @@ import shutil
 
 from tests.campaigns.outage.site import STOPPED, VOTERS, Site
 
+INTACT_LOG = "intact-log"
+"""The directory in a site's root that has a copy of the log from before its corruption."""
+
 
 def start_nodes(site: Site) -> str:
     """Start the voters that are down."""
@@ -74,7 +77,8 @@ def take_backup(site: Site) -> str:
 
 
 def repair_repository(site: Site) -> str:
-    """Replace the corrupt files by a new backup, and repeat the drill that has failed."""
+    """Copy the log back, replace the table files by a new backup, and repeat the drill that has failed."""
+    shutil.copytree(site.root / INTACT_LOG, site.repo / "wal", dirs_exist_ok=True)
     site.attempt(STOPPED, "verify")  # It records which files the backup must replace.
     take_backup(site)
     site.must(STOPPED, f"drill --textfile {site.textfile}")
