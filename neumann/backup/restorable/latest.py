@@ -16,7 +16,7 @@ from neumann.backup.restorable.evidence import require_end
 from neumann.backup.restorable.find_path import latest_refusal, newest_uncontradicted
 from neumann.backup.restorable.lineage_choice import latest_history
 from neumann.backup.restorable.log_walk import Stop, likely_segments
-from neumann.backup.restorable.path import Snapshot, on_lineage
+from neumann.backup.restorable.path import Snapshot, empty_snapshots, on_lineage
 from neumann.backup.restorable.survey import expects_log
 from neumann.errors import BeyondArchive, NotFound
 from neumann.format.history import History
@@ -34,7 +34,7 @@ def require_latest(
     """Raise the error with which a restore of `latest` would be refused, if there is one.
 
     Args:
-        snapshots: The states from which a restore can start, including the empty one.
+        snapshots: The states from which a restore can start.
         lost: The ids of the backups that are known to be corrupt.
         latest: The timeline to follow. By default, the repository decides.
         has_all_timelines: Whether the caller has already found that no later timeline is lost.
@@ -44,7 +44,7 @@ def require_latest(
     stretches = timelines.stretches(latest)
 
     intact = [snapshot for snapshot in snapshots if snapshot.manifest.snapshot_id not in lost]
-    bases = on_lineage(intact, stretches)
+    bases = on_lineage(intact + empty_snapshots(catalog, intact, block_bytes=1), stretches)
     base, _ = newest_uncontradicted(catalog, bases)
     if base is not None and catalog.is_empty:
         if not base.directory:  # This is the cluster's empty initial state, and not a backup.
