@@ -74,14 +74,15 @@ def test_a_pin_passes_over_an_abandoned_backup(months):
     assert not months.repository().record_names(PIN)
 
 
-def test_a_backup_is_pinned_although_the_log_is_unreadable(months, caplog):
+def test_a_pin_needs_the_id_if_the_log_is_unreadable(months):
     newest, _ = months.repository().backups()
     for segment in (months.path / "wal").glob("*.wal"):
         segment.unlink()
         segment.symlink_to(segment)  # a link to itself cannot be read
 
-    assert Repository(months.path).pin("latest").id == newest.id
-    assert "WARNING" in [record.levelname for record in caplog.records]
+    with pytest.raises(BadInput):
+        Repository(months.path).pin("latest")
+    assert Repository(months.path).pin(newest.id).id == newest.id
 
 
 @pytest.mark.parametrize("force", [False, True])

@@ -18,7 +18,7 @@ from neumann.backends.keys import create_key_file
 from neumann.backup.copy import copy
 from neumann.backup.files.access import opened
 from neumann.backup.files.extent import note_log
-from neumann.errors import ArchiveGap, Corrupt, RefusedByState
+from neumann.errors import ArchiveGap, Corrupt, NotFound, RefusedByState
 from neumann.format import names
 from tests.backup.corrupting import corrupt
 from tests.support.histories import segment_files
@@ -110,8 +110,8 @@ def test_a_copy_refuses_a_dangling_file(months, tmp_path, part):
         Repository(months.path).copy_to(tmp_path / "second")
 
 
-@pytest.mark.parametrize(("part", "error"), [("wal", ArchiveGap), ("snapshots", Corrupt)])
-def test_a_copy_of_an_empty_mount_point_fails(months, tmp_path, part, error):
+@pytest.mark.parametrize(("part", "errors"), [("wal", [ArchiveGap, NotFound]), ("snapshots", [Corrupt])])
+def test_a_copy_of_an_empty_mount_point_fails(months, tmp_path, part, errors):
     (tmp_path / "second").mkdir()
     repository = months.repository()
     repository.write_record("backup", repository.find("latest").id, {"name": "nightly"})
@@ -119,7 +119,7 @@ def test_a_copy_of_an_empty_mount_point_fails(months, tmp_path, part, error):
     (months.path / part).mkdir()
 
     result = copy(repository, months.repository(tmp_path / "second"), lambda: 0)
-    assert [type(problem) for problem in result.problems] == [error]
+    assert [type(problem) for problem in result.problems] == errors
 
 
 @pytest.mark.parametrize("pattern", ["wal/*.history", "snapshots/*/manifest"])

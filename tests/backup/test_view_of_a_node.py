@@ -23,7 +23,7 @@ from neumann.backup.restore.notes import warnings_in
 from neumann.backup.restore.plan import Request
 from neumann.backup.restore.prepare import planned
 from neumann.backup.retention.policy import Keep
-from neumann.errors import ArchiveGap, BeyondArchive, Corrupt, RefusedByState, WrongHistory
+from neumann.errors import ArchiveGap, BadInput, BeyondArchive, Corrupt, RefusedByState, WrongHistory
 from neumann.offline.changes.compare import diff
 from neumann.runtime import file_env
 from tests.backup.archive.restored import restored
@@ -136,9 +136,10 @@ def test_in_a_conflict_reads_are_refused_and_checks_keep_the_side_of_the_node(mo
     assert survivor.timeline in warning
     assert timeline_of(rehearsal) in warning
 
-    # Beside a node of the rehearsal, a pin still takes that backup.
+    # Beside a node of the rehearsal, a pin does not guess a side.
     outdated = Running(timeline_of(rehearsal), is_serving=False)
-    assert manage.pin(months.repository(), "latest", running=outdated).id == report.backup.id
+    with pytest.raises(BadInput):
+        manage.pin(months.repository(), "latest", running=outdated)
 
     listing = list_repository(months.repository(), KEEP, T0, report)
     assert [timeline.id for timeline in listing.timelines if timeline.state == "lives"] == [survivor.timeline]

@@ -19,7 +19,7 @@ from neumann.backup import damage, upload
 from neumann.backup.copy import copy
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.env.disk import RealDisk
-from neumann.errors import RefusedByState
+from neumann.errors import NotFound, RefusedByState
 from tests.backup.conftest import problems_in
 from tests.support.months import Months, files_in
 
@@ -81,10 +81,9 @@ def test_a_copy_of_several_backups_warns_once(months, mount, tmp_path, caplog):
 
     result = copy(months.repository(source), months.repository(mount), lambda: 0)
 
-    assert result.ok
+    assert [problem.code for problem in result.problems] == [NotFound.code]  # The source lacks its log.
     assert files_in(mount) == files_in(source)
-    # One warning is about the links, and the other about the log that the source lacks.
-    assert [record.module for record in caplog.records] == ["upload", "copy"]
+    assert [record.module for record in caplog.records] == ["upload"]
 
 
 @for_each_link_error

@@ -132,6 +132,9 @@ def test_a_second_rollback_to_one_point_is_not_promised(restore, option, directo
 @pytest.mark.parametrize("target", [["latest"], ["--until", "1 minute ago"]])
 def test_the_printed_command_fixes_a_target_that_moves(admin, tmp_path, monkeypatch, target):
     write_aged(tmp_path / "my repo", segments=6, per_backup=3)
+    if target == ["latest"]:  # That backup must be the newest state.
+        for segment in sorted((tmp_path / "my repo").glob("wal/*.wal"))[3:]:
+            segment.unlink()
 
     words = "restore", *target, "--repo", tmp_path / "my repo", "--to", tmp_path / "new", "--dry-run"
     with monkeypatch.context() as earlier:
