@@ -11,6 +11,8 @@ from __future__ import annotations
 import inspect
 import reprlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from datetime import datetime
+from decimal import Decimal
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any, TypeVar
 
@@ -150,7 +152,14 @@ def _sql_value(value: object) -> Any:
         return bytes(value)
     if value is None or isinstance(value, float | bytes):
         return value
-    raise _invalid("a parameter", "a string, a number, bytes or None", value)
+    if isinstance(value, Decimal):
+        # SQL compares decimals as floats, which keep only this many digits apart (storage/query/decimals.py).
+        if not value.is_finite() or value.copy_abs() >= 2**53 or Decimal(f"{float(value):.15g}") != value:
+            raise _invalid("a Decimal parameter", "a number of at most 15 digits", value)
+        return float(value)
+    if isinstance(value, datetime) and value.utcoffset() is not None:
+        return value.isoformat().replace("+00:00", "Z")  # as a typed table stores it
+    raise _invalid("a parameter", "a string, a number, a datetime with a time zone, bytes or None", value)
 
 
 def _invalid(name: str, expected: str, value: object) -> BadInput:

@@ -20,7 +20,6 @@ from neumann.backup.restore.plan import Plan
 from neumann.client.arguments import text
 from neumann.client.results import SyncRows
 from neumann.client.rows import Row
-from neumann.client.warnings import Warnings
 from neumann.config import LimitsConfig, StoreConfig
 from neumann.env.interfaces import Disk, Env
 from neumann.env.scratch import scratch_directory
@@ -62,7 +61,6 @@ class PastState:
         self.time_ns = max(manifest.time_ns, time_ns)
         self._history = manifest.history
         self._view: View | None = view
-        self._warnings = Warnings()
 
     def __enter__(self) -> Self:
         return self
@@ -129,6 +127,7 @@ class PastState:
         """Return the names of the tables that hold a row."""
         return self._rows.tables()
 
+    @_translating_os_errors()
     def query(
         self,
         sql: str,
@@ -145,10 +144,10 @@ class PastState:
             rows_max: Replaces the default of `[limits] query_rows_max`.
             interrupt: Called regularly. It may raise an error to end the query.
         """
-        result = query_without_logging(self, sql, params, rows_max, interrupt)
-        for warning in statement.field_warnings_of(result):
-            self._warnings.once("%s", warning)
-        return result
+        rows_max = LimitsConfig().query_rows_max if rows_max is None else rows_max
+        if rows_max < 1:
+            raise BadInput(f"rows_max must be at least 1, not {rows_max}")
+        return statement.run(self._rows, self.index, sql, params, rows_max=rows_max, check=interrupt)
 
     def source(self) -> ViewSource:
         """Return the rows in the form that `export` writes."""
@@ -159,17 +158,6 @@ class PastState:
         if self._view is None:
             raise BadInput("this state is closed", remedy="read it inside `with repo.open_at(...) as past:`")
         return self._view
-
-
-@_translating_os_errors()
-def query_without_logging(
-    state: PastState, sql: str, params: Params, rows_max: int | None, interrupt: Callable[[], None]
-) -> QueryResult:
-    """Run `PastState.query` for a caller that shows the warnings itself."""
-    rows_max = LimitsConfig().query_rows_max if rows_max is None else rows_max
-    if rows_max < 1:
-        raise BadInput(f"rows_max must be at least 1, not {rows_max}")
-    return statement.run(state._rows, state.index, sql, params, rows_max=rows_max, check=interrupt)
 
 
 def check_same_cluster(disk: Disk, root: str, plan: Plan) -> None:

@@ -4,14 +4,15 @@
     -> {"columns": ["name"], "rows": [["Berlin"]], "index": 17}
 
 `params` is a list for `?` or an object for `:name`. `stale`, `rows_max` and `timeout_s` are optional keys.
-The response has "warnings", a list of texts, if a field has mixed types, or is hidden by the column key,
-revision or time (storage/query/warnings.py). format/values.py describes cells that JSON does not have.
+The response has "warnings", a list of texts, if the column key hides a field of that name. Its header
+X-Neumann-Version has the release of the node. format/values.py describes cells that JSON does not have.
 """
 
 from __future__ import annotations
 
 import json
 
+from neumann import __version__
 from neumann.errors import BadInput
 from neumann.format import values
 from neumann.node.admin.inputs import Flag, Input, Inputs, Integer, Schema, Text, timeout
@@ -79,7 +80,8 @@ class QueryRoutes:
         result = await while_connected(request, work)
 
         text: str = await self._io_thread.run(lambda: _result_json(result))
-        headers = {"X-Neumann-Index": str(result.index)}
+        # `neumann-admin query` refuses a result without the version, which a node of 0.16.0 does not send.
+        headers = {"X-Neumann-Index": str(result.index), "X-Neumann-Version": __version__}
         return Response(text.encode(), "application/json; charset=utf-8", headers=headers)
 
 

@@ -18,7 +18,7 @@ from tests.support.cli import Admin, Server, run_admin
 
 CITIES = {
     "berlin": {"name": "Berlin", "population": 3_426_354, "time": "CET"},
-    "ulm": {"name": "Ulm\nan der Donau", "population": 120_451},
+    "ulm": {"name": "Ulm\nan der Donau", "population": 120_451, "key": "U"},
 }
 
 
@@ -83,32 +83,37 @@ def test_refusals(online: Admin) -> None:
 
 
 def test_a_hidden_field_is_pointed_out(online, admin, cities):
-    """The built-in column `time` hides a field of that name, which is then available as `_time`."""
-    sql = "SELECT key FROM cities WHERE time = 'CET'"
+    """The built-in columns hide fields of their names, which are then available as `_key` and `_time`."""
+    sql = "SELECT population FROM cities WHERE key LIKE 'U'"
     for run, words in ((online, ()), (admin, ("--snapshot", cities.data))):
+        assert run("query", "SELECT 1 FROM cities WHERE time = 'CET'", *words).code == BadInput.exit_code
+
         ended = run("query", sql, "--quiet", *words)
         assert ended.code == 0
-        assert "_time" in ended.err
+        assert "_key" in ended.err
         assert len(run("query", sql, "--format=json", *words).json["warnings"]) == 1
 
-    ended = online("query", sql.replace("time", "_time"), "--quiet")
-    assert (ended.out.split(), ended.err) == (["key", "berlin"], "")
+    ended = online("query", sql.replace("key", "_key"), "--quiet")
+    assert (ended.out.split(), ended.err) == (["population", "120451"], "")
 
 
 @pytest.mark.integration
-def test_mixed_types_are_pointed_out_once(admin, tmp_path, monkeypatch):
+def test_a_decimal_without_its_model_needs_a_cast(admin, tmp_path, monkeypatch):
+    """Bug: the command listed a total of 9.50 as above 100, and exited with 0."""
     server = Server(tmp_path)
-    sql = "SELECT key FROM posts WHERE author = 2"
+    sql = "SELECT key FROM orders WHERE total > 100"
     with server.running("--bootstrap"):
         environ = {"NEUMANN_ADMIN": server.admin_url}
-        for key, author in (("a", 2), ("b", "2")):
-            run_admin(("put", "posts", key, json.dumps({"author": author})), environ, monkeypatch)
+        for key, total in (("a", "9.50"), ("b", "250.00")):
+            run_admin(("put", "orders", key, json.dumps({"total": total})), environ, monkeypatch)
         from_server = run_admin(("query", sql), environ, monkeypatch)
 
     for ended in (from_server, admin("query", sql, "--data-dir", server.data)):
-        assert ended.code == 0
-        assert ended.out.split() == ["key", "a"]
-        assert ended.err.count("CAST") == 1
+        assert (ended.code, ended.out) == (BadInput.exit_code, "")
+        assert 'CAST("total" AS REAL)' in ended.err
+
+    with_cast = sql.replace("total", 'CAST("total" AS REAL)')
+    assert admin("query", with_cast, "--data-dir", server.data).out.split() == ["key", "b"]
 
 
 def test_files_beside_a_running_server_hold_its_newest_snapshot(admin: Admin, cities: Server) -> None:

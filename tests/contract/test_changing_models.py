@@ -8,7 +8,7 @@ Each test runs on every kind of store `db` (see conftest.py). `name` is a name t
 """
 
 from dataclasses import dataclass, field, replace
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 from uuid import UUID, uuid4
 
@@ -318,20 +318,17 @@ class Post:
     editor: str | None = None
 
 
-def test_sql_warns_once_of_an_added_default_and_of_mixed_types(db, name, caplog):
+def test_sql_applies_an_added_default_and_refuses_mixed_types(db, name):
+    """Bug: SQL read NULL where the typed table reads the default."""
     # Row "a" lacks `hidden`, and row "b" has its author as text.
     db.batch([Put(name, "a", {"author": 1}), Put(name, "b", {"author": "1", "hidden": False})])
     posts = db.table(name, Post, keep_unknown=True)
 
     assert posts.count({"hidden": False}) == 2
 
-    # SQL sees the stored values, without the model's defaults and conversions.
-    for _ in range(2):
-        assert db.query(f'SELECT key, editor FROM "{name}" WHERE hidden = 0').rows == [("b", None)]
-        assert db.query(f'SELECT key FROM "{name}" WHERE author = 1').rows == [("a",)]
-
-    warnings = {field: caplog.text.count(f"field {field}") for field in ("author", "hidden", "editor")}
-    assert warnings == {"author": 1, "hidden": 1, "editor": 0}
+    assert db.query(f'SELECT key, editor FROM "{name}" WHERE hidden = 0').rows == [("a", None), ("b", None)]
+    with pytest.raises(BadInput, match="CAST"):
+        db.query(f'SELECT key FROM "{name}" WHERE author = 1')
 
 
 @dataclass
@@ -340,20 +337,20 @@ class Payment:
     refunded: bool = False
 
 
-def test_sql_warns_of_a_compared_decimal_but_not_of_a_correct_statement(db, name, caplog):
+def test_sql_compares_decimals_and_times_as_the_model_does(db, name):
+    """Bug: SQL compared a Decimal as text, so that 9.50 was above 100."""
     db.batch([Put(name, "a", {"amount": "9.50"}), Put(name, "b", {"amount": "250", "refunded": False})])
     db.table(name, Payment, keep_unknown=True)
 
-    from_unrefunded = f'FROM "{name}" WHERE refunded IS NULL OR NOT refunded'
-    assert db.query(f"SELECT max(CAST(amount AS REAL)) {from_unrefunded}").rows == [(250,)]
-    assert not warned_fields(caplog, "amount", "refunded")
+    assert db.query(f'SELECT max(amount) FROM "{name}" WHERE NOT refunded').rows == [(250,)]
+    assert db.query(f'SELECT amount FROM "{name}" WHERE amount < ?', [Decimal("100.00")]).rows == [("9.50",)]
 
-    # A Decimal is stored as text, so without the cast these results are wrong.
-    for _ in range(2):
-        assert db.query(f"SELECT max(amount) {from_unrefunded}").rows == [("9.50",)]
-        assert db.query(f'SELECT count(*) FROM "{name}" WHERE amount > 100').rows == [(2,)]
-    assert caplog.text.count('CAST("amount"') == 1
-    assert "refunded" not in caplog.text
+    soon = datetime.now(timezone(timedelta(hours=-11))) + timedelta(hours=1)
+    assert db.query(f'SELECT count(*) FROM "{name}" WHERE time < ?', [soon]).rows == [(2,)]
+
+    for inexact in (Decimal(1) / 3, Decimal("NaN"), Decimal("1E+9999999"), soon.replace(tzinfo=None)):
+        with pytest.raises(BadInput):
+            db.query("SELECT ?", [inexact])
 
 
 def test_an_opened_table_exists_for_sql(db, name):

@@ -94,7 +94,7 @@ def index_of(view: View, table: str, *fields: Field | str) -> FieldIndex:
 
 
 def run_with(view: View, sql: str, params: Params = (), **options: Any) -> QueryResult:
-    """Run one statement with indexes, models or defaults."""
+    """Run one statement with indexes or models."""
     return run(view, INDEX, sql, params, rows_max=100_000, check=never_cancel, **options)
 
 

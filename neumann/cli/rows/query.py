@@ -14,9 +14,8 @@ from neumann.cli.offline import open_state
 from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
 from neumann.cli.row_keys import key_cell
 from neumann.errors import TooLarge
-from neumann.format import values
+from neumann.format import extensions, values
 from neumann.format.counts import row_count
-from neumann.offline.past import query_without_logging
 from neumann.storage.query.statement import warnings_of
 
 if TYPE_CHECKING:
@@ -54,10 +53,13 @@ def query(
     reads_files = reads_directory or snapshot is not None or archive.is_given or target.is_given
     if not reads_files:
         request = {"sql": sql, "stale": stale, "rows_max": rows_max}
-        body = cast("QueryReply", call.node.post("/query", request).body)
+        reply = call.node.post("/query", request)
+        if "x-neumann-version" not in reply.headers:
+            raise extensions.outdated_sql()
+        body = cast("QueryReply", reply.body)
     else:
         state = open_state(call, archive, target, data_dir=data_dir, snapshot=snapshot, stale=stale)
-        result = query_without_logging(state, sql, (), rows_max, _deadline(call.timeout_s))
+        result = state.query(sql, rows_max=rows_max, interrupt=_deadline(call.timeout_s))
         rows = [values.plain(list(row)) for row in result.rows]
         body = {"columns": result.columns, "rows": rows, "index": result.index}
         if warnings := warnings_of(result):

@@ -14,5 +14,6 @@ dates.py          subclasses of `datetime` and `date`
 stored_values.py  undoes the changes that a model's own code makes during a read
 compare.py        finds where a value that was read differs from the one that was put
 search.py         how `find` compares a field
+sql_fields.py     how SQL reads a field
 failures.py       describes an error without the value that caused it
 """

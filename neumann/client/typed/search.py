@@ -55,12 +55,12 @@ def field_of(model: Any, name: str) -> Field:
     field = stored[name]
 
     # All members of a union, apart from None, must be of one kind.
-    classes = [cls for cls in _classes(field.annotation) if cls is not NoneType]
-    kinds = {_kind(cls) for cls in classes}
+    classes = [cls for cls in classes_of(field.annotation) if cls is not NoneType]
+    kinds = {kind_of(cls) for cls in classes}
     kind = kinds.pop() if len(kinds) == 1 else None
     if kind is None or schema.is_root_model(model):
         raise _unsupported(model, name, "its type is not supported")
-    if _has_serializer(model, field):
+    if has_serializer(model, field):
         raise _unsupported(model, name, "a serializer decides how it is stored")
     if any(len(path) > 1 for path in field.aliases):
         raise _unsupported(model, name, "one of its aliases is a nested path")
@@ -148,17 +148,17 @@ def _exact_types(field: schema.Field) -> list[Any]:
     types = schema.alternatives(field.annotation)
     if int in types or float in types:
         types += [int, float]
-    if any(_kind(cls) == DATETIME for cls in types):
+    if any(kind_of(cls) == DATETIME for cls in types):
         types.append(dates.standard_class(datetime))
     return types
 
 
-def _classes(annotation: Any) -> list[Any]:
+def classes_of(annotation: Any) -> list[Any]:
     """Return the classes that a field can hold, with an enum or a Literal replaced by those of its values."""
     found = []
     for member in schema.alternatives(annotation):
         if get_origin(member) is Literal:
-            found += [cls for value in get_args(member) for cls in _classes(type(value))]
+            found += [cls for value in get_args(member) for cls in classes_of(type(value))]
         elif isinstance(member, type) and issubclass(member, Enum):
             found += [type(item.value) for item in member]
         else:
@@ -166,7 +166,7 @@ def _classes(annotation: Any) -> list[Any]:
     return found
 
 
-def _kind(cls: Any) -> str | None:
+def kind_of(cls: Any) -> str | None:
     """Return the kind by which the node compares this class, or None if it is not supported."""
     if cls is Any:
         return PLAIN
@@ -190,7 +190,7 @@ def _coercing_kind(classes: list[Any]) -> str | None:
     return NUMBER if set(classes) <= {int, float} else None
 
 
-def _has_serializer(model: Any, field: schema.Field) -> bool:
+def has_serializer(model: Any, field: schema.Field) -> bool:
     """Return whether a custom pydantic serializer decides how this field is stored."""
     if not schema.is_pydantic(model):
         return False

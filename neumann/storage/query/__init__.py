@@ -18,19 +18,17 @@ Columns:
     affinity.py      which columns are declared INTEGER
     spelling.py      names that differ only in case
 
+What values mean:
+    modeled.py       what the model of a typed table says about a field
+    decimals.py      Decimals as numbers
+    instants.py      times as instants
+    ambiguity.py     refuses a result that depends on whether a text is a number
+    usage.py         how a statement uses a column, which saves most of those checks
+
 Reading rows:
     virtual.py       a table for SQLite: lookups, ranges and order by the key
     planner.py       which constraints a table takes, and their cost
     prefilter.py     rules out rows before they are decoded
     lookup.py        equalities from the indexes of `find`
     join_index.py    a temporary index for an equality join
-
-Warnings:
-    warnings.py      fields that probably give an unexpected result
-    observations.py  what a run has seen in the rows
-    comparisons.py   which columns a statement compares with text
-    ordering.py      which columns it sorts or compares at all
-    as_numbers.py    which columns it treats as numbers
-    defaults.py      conditions that treat NULL like a field's default
-    tokens.py        a statement as words and parentheses
 """

@@ -10,7 +10,9 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 
 from neumann.storage.query.affinity import Affinity
+from neumann.storage.query.ambiguity import Reading
 from neumann.storage.query.lookup import IndexCopy
+from neumann.storage.query.modeled import ModeledFields
 from neumann.storage.query.planner import InMode
 
 Models = Mapping[str, Sequence[str]]
@@ -36,6 +38,8 @@ class Attempt:
 
     `fields` are those of each table, or None if they have to be found first. That may take a scan, so a
     correction of only types or plans keeps them.
+
+    `modeled` never changes. `reading` changes only for the further runs of ambiguity.py.
     """
 
     tables: list[str]
@@ -49,6 +53,8 @@ class Attempt:
     not_unique: set[str] = dataclasses.field(default_factory=set)
     in_mode: InMode = InMode.AS_SET
     may_index: bool = True
+    modeled: ModeledFields = dataclasses.field(default_factory=dict)
+    reading: Reading = dataclasses.field(default_factory=Reading)
 
     def replan(self, fields: dict[str, list[str]]) -> None:
         """Keep the fields, and forget their types, because another plan reads other cells."""

@@ -19,7 +19,6 @@ from __future__ import annotations
 import json
 import string
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import suppress
 from functools import lru_cache
 from itertools import chain, compress, repeat
 from typing import Any
@@ -59,6 +58,11 @@ def fold(name: str) -> str:
 def column_of(field: str) -> str:
     """Return the column that shows a field."""
     return f"_{field}" if not field or fold(field) in FIXED else field
+
+
+def quoted(column: str) -> str:
+    """Return a column's name in quotes, because any name may be a keyword."""
+    return '"' + column.replace('"', '""') + '"'
 
 
 @lru_cache(maxsize=4096)
@@ -104,31 +108,25 @@ def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> s
     return hidden
 
 
-def lacking_fields(values: Sequence[Any], fields: frozenset[str]) -> set[str]:
-    """Return the `fields` that are absent from at least one of the packed values."""
+def all_have_field(values: Sequence[Any], field: str) -> bool:
+    """Return whether each of the packed values is known to have this field."""
     import msgspec  # Only typed tables need it.
 
-    # Hot path: msgspec confirms that no field is absent without decoding any. A search for the names would be
-    # misled by nested values.
-    with suppress(msgspec.MsgspecError, ValueError, RecursionError):  # The loop below decides.
-        packed_list = b"".join([_MSGPACK_ARRAY_32, len(values).to_bytes(4, "big"), *values])
-        _decoder_requiring(fields).decode(packed_list)
-        return set()
-
-    lacking: set[str] = set()
-    for value in values:
-        present = {*map(fold_of, fields_of(value))}
-        lacking.update(field for field in fields if fold_of(field) not in present)
-    return lacking
+    # Hot path: msgspec decodes no value of a field. A search for the name would be misled by nested values.
+    packed_list = b"".join([_MSGPACK_ARRAY_32, len(values).to_bytes(4, "big"), *values])
+    try:
+        _decoder_requiring(field).decode(packed_list)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return False
+    return True
 
 
 @lru_cache(maxsize=64)
-def _decoder_requiring(fields: frozenset[str]) -> Any:
-    """Build a decoder for a list of rows that fails if a row lacks one of the fields."""
+def _decoder_requiring(field: str) -> Any:
+    """Build a decoder for a list of rows that fails if a row lacks the field."""
     import msgspec
 
-    names = {f"field{number}": field for number, field in enumerate(fields)}
-    row = msgspec.defstruct("Row", [(name, msgspec.Raw) for name in names], rename=names)
+    row = msgspec.defstruct("Row", [("field", msgspec.Raw)], rename={"field": field})
     return msgspec.msgpack.Decoder(list[row])  # type: ignore[valid-type]  # the class is made at run time
 
 

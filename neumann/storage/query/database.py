@@ -14,13 +14,16 @@ from contextlib import ExitStack, closing, contextmanager
 from typing import TYPE_CHECKING, Any
 
 from neumann.errors import BadInput
-from neumann.storage.query import spelling, syntax
+from neumann.format.sort_keys import DECIMAL
+from neumann.storage.query import instants, spelling, syntax
 from neumann.storage.query.affinity import Affinity, Restart
-from neumann.storage.query.as_numbers import NumericUse
-from neumann.storage.query.attempt import Attempt, Models
-from neumann.storage.query.columns import FIXED, Interrupt, first_row, fold, fold_of
+from neumann.storage.query.attempt import Attempt
+from neumann.storage.query.columns import FIXED, Interrupt, fold, fold_of
+from neumann.storage.query.decimals import Decimals
 from neumann.storage.query.execution import load_engine
+from neumann.storage.query.modeled import Modeled
 from neumann.storage.query.star import all_fields
+from neumann.storage.query.usage import Usage
 from neumann.storage.query.virtual import NotUnique, VirtualTable
 from neumann.storage.store.view import View
 
@@ -28,6 +31,8 @@ if TYPE_CHECKING:
     import apsw
 
 _CELL_BYTES_MAX = 64 * 1024 * 1024
+LIKE_PATTERN_BYTES_MAX = 1_000
+"""One LIKE cannot be interrupted, and may take as many steps as its pattern times its text has bytes."""
 _CHECK_STEPS = 2_000
 """How many instructions SQLite runs between two calls of `check`."""
 _NAMES_SHOWN = 20
@@ -41,6 +46,7 @@ class Database:
         fields: The known fields of each table. For any other table, `Connect` collects all fields.
         declared: All declared columns, for each table that the statement names.
         reads: The columns that the statement would read, by table.
+        decimals: The Decimal columns of all tables.
         scratch: The temporary database for the indexes of joins, once one has needed it.
     """
 
@@ -58,6 +64,7 @@ class Database:
         self._attempt = attempt
         self._has_types = has_types
         self.virtual_tables: list[VirtualTable] = []
+        self.decimals = Decimals()
         self._connections = ExitStack()
         self.scratch: apsw.Connection | None = None
 
@@ -75,6 +82,8 @@ class Database:
         """Open an in-memory connection that can read these tables and do nothing else."""
         connection: apsw.Connection = engine.Connection(":memory:")
         connection.limit(engine.SQLITE_LIMIT_LENGTH, _CELL_BYTES_MAX)
+        connection.limit(engine.SQLITE_LIMIT_LIKE_PATTERN_LENGTH, LIKE_PATTERN_BYTES_MAX)
+        connection.create_collation(instants.COLLATION, instants.compare)
         connection.config(engine.SQLITE_DBCONFIG_DQS_DML, 0)  # "x" is a name and never a text
 
         module: Any = self  # it has the part of apsw's VTModule that reading needs
@@ -104,23 +113,26 @@ class Database:
                 while self.virtual_tables:
                     self.virtual_tables.pop().drop_indexes()
 
-    def watch_columns(self, defaults: Models, numeric: NumericUse) -> None:
-        """Tell the tables what to look for on behalf of warnings.py, once the statement is prepared.
+    def watch_columns(self, usage: Usage) -> None:
+        """Tell the tables what to look for in their rows, once the statement is prepared.
 
-        They look for fields that the statement may have meant by key, revision or time, in their first row
-        and in the rows that are read. They also look for rows that lack one of the `defaults`, and for keys
-        that do not sort like their numbers.
+        They look for the texts of numbers (ambiguity.py), and for fields that the statement may have meant by
+        key, revision or time. Raises BadInput if the statement compares a key with a number by size.
         """
+        reads_key = any("key" in self.reads.get(table.name, ()) for table in self.virtual_tables)
+        if reads_key and usage.compares_key_with_number():
+            raise BadInput(
+                "key is compared with a number, but keys are text, in which 9 is greater than 10",
+                remedy="write CAST(key AS NUMERIC), or compare key with a text",
+            )
+
         spelled = {*map(fold, self._spelled)}
         joined = syntax.join_columns(self.sql) or set()
         for table in self.virtual_tables:
             read = {*self.reads.get(table.name, ()), *joined}
             used = spelled & {*FIXED} & read
-            table.observed.watched = {column for column in used if f"_{column}" not in spelled}
-            if table.observed.watched:
-                table.observed.inspect(first_row(self.view, table.name))
-            table.watch_fields(read, defaults.get(table.name, ()))
-            table.observed.key_lengths = numeric.key_lengths(self.view, table.name)
+            table.watch_fixed_columns({column for column in used if f"_{column}" not in spelled})
+            table.watch_fields(usage)
 
     def confirm_guesses(self) -> None:
         """Raise Restart or NotUnique if a guess may have changed the result of the finished run."""
@@ -152,9 +164,9 @@ class Database:
         fields = self.fields.get(name)
         if fields is None:
             fields = self.fields[name] = all_fields(self.view, name, self._check)
-        if modeled := attempt.models.get(name):
+        if model_fields := attempt.models.get(name):
             stored = {*map(fold_of, fields)}
-            fields = [*fields, *(field for field in modeled if fold_of(field) not in stored)]
+            fields = [*fields, *(field for field in model_fields if fold_of(field) not in stored)]
 
         # Columns that differ only in case are told apart by a mark in their names (spelling.py). If the
         # statement spells such a column without its mark, it has to be rewritten.
@@ -168,11 +180,16 @@ class Database:
             raise spelling.SameName(needing_marks)
         self.declared[name] = [*FIXED, *columns]
 
+        by_fold = {fold_of(field): modeled for field, modeled in attempt.modeled.get(name, {}).items()}
+        modeled = [by_fold.get(fold_of(field), Modeled()) for field in fields]
         table = VirtualTable(
             self.view,
             name,
             fields,
-            affinities=self._affinities(name, fields),
+            affinities=self._affinities(name, fields, modeled),
+            modeled=modeled,
+            decimals=self.decimals,
+            reading=attempt.reading,
             sql=self.sql,
             check=self._check,
             operators=attempt.operators,
@@ -185,7 +202,7 @@ class Database:
         self.virtual_tables.append(table)
         return table.declare(), table
 
-    def _affinities(self, table: str, fields: Sequence[str]) -> list[Affinity]:
+    def _affinities(self, table: str, fields: Sequence[str], modeled: Sequence[Modeled]) -> list[Affinity]:
         """Return what is known about the type of each field.
 
         A field that only a `*` reads is not compared. It stays untyped, as its type is not worth another run.
@@ -194,16 +211,16 @@ class Database:
             return [Affinity(may_be_integer=False) for _ in fields]
         words = {*map(fold, map(spelling.plain, self._spelled))}
         may_compare_any = bool(words & {"natural", "with"})  # WITH can rename the columns of a `*`.
-        return [
-            self._attempt.affinities.setdefault(
-                (table, field), Affinity(may_compare_any or fold_of(field) in words)
-            )
-            for field in fields
-        ]
+        affinities = []
+        for field, model in zip(fields, modeled, strict=True):
+            may_be_integer = (may_compare_any or fold_of(field) in words) and model.kind != DECIMAL
+            affinities.append(self._attempt.affinities.setdefault((table, field), Affinity(may_be_integer)))
+        return affinities
 
     def _scratch_database(self) -> apsw.Connection:
         if self.scratch is None:
             self.scratch = self._connections.enter_context(closing(load_engine().Connection("")))
+            self.scratch.create_collation(instants.COLLATION, instants.compare)
             self.scratch.execute("PRAGMA journal_mode = OFF; BEGIN")
             self.scratch.set_progress_handler(self._progress, _CHECK_STEPS)
         return self.scratch

@@ -7,7 +7,8 @@ The candidates are every row that could make a difference in a scan:
 
 - the rows with the sort key of a value that equals the operand;
 - the rows of each type that SQLite might convert, because the affinity of the comparison is unknown;
-- while the field may be declared INTEGER, the rows that would contradict that (affinity.py).
+- while the field may be declared INTEGER, the rows that would contradict that (affinity.py);
+- the rows that lack the field, if its model may give them a value that equals the operand.
 
 If these are many, the statement scans. Both ways yield rows in the order of their keys.
 
@@ -15,8 +16,8 @@ An index on several fields serves equalities on its first field, its first two, 
 are those of the conditions of the `find` that built it, in alphabetical order, and then that of `order_by`.
 So the index for {"status": ..., "customer": ...} serves `customer = 7`, but not `status = 'paid'` alone.
 
-No index serves COLLATE, IS NULL, a field that is spelled in another case, or `_key`, `_revision` and `_time`.
-An IN list uses one only if the statement has no subquery, and no `=` on the same table.
+No index serves COLLATE, IS NULL, a datetime of a model, a field that is spelled in another case, or `_key`,
+`_revision` and `_time`. An IN list uses one only without a subquery, and without `=` on the same table.
 """
 
 from __future__ import annotations
@@ -31,9 +32,10 @@ from neumann.format.find import key_at
 from neumann.format.sort_keys import sort_key
 from neumann.storage.query.affinity import Affinity, Restart
 from neumann.storage.query.columns import Interrupt, SqlValue
+from neumann.storage.query.modeled import Modeled
 from neumann.storage.query.prefilter import may_be_converted
 from neumann.storage.store.field_index import TYPED_FIELDS_MAX, FieldIndex
-from neumann.storage.store.stored_types import BLOB, INTEGER, OTHER, REAL, TEXT
+from neumann.storage.store.stored_types import ABSENT, BLOB, INTEGER, OTHER, REAL, TEXT
 from neumann.storage.store.view import View
 
 _SCANNED_PER_READ = 50
@@ -99,8 +101,8 @@ class _Candidates(NamedTuple):
 class Lookups:
     """Chooses among the indexes of one table, during one run of a statement.
 
-    `affinities` has the fields for which an index may be used. With `mixes_affinities`, SQLite may compare
-    two texts as numbers (syntax.py).
+    `affinities` has the fields for which an index may be used, and `modeled` has at least those. With
+    `mixes_affinities`, SQLite may compare two texts as numbers (syntax.py).
     """
 
     def __init__(
@@ -109,12 +111,14 @@ class Lookups:
         check: Interrupt,
         indexes: Sequence[IndexCopy],
         affinities: Mapping[str, Affinity],
+        modeled: Mapping[str, Modeled],
         mixes_affinities: bool,
     ) -> None:
         self._view = view
         self._check = check
         self._indexes = indexes
         self._affinities = affinities
+        self._modeled = modeled
         self._mixes_affinities = mixes_affinities
         self._consulted: set[IndexCopy] = set()
 
@@ -170,6 +174,8 @@ class Lookups:
             # Add the rows that are candidates because of their type, whatever their value.
             converted = map(self._converted_types, operands[name])
             included_types.append({OTHER}.union(self._contradicting_types(index, name), *converted))
+            if self._modeled[name].may_match_absent(operands[name]):
+                included_types[-1].add(ABSENT)
             groups = [
                 group
                 for types, group in entries.by_stored_types()

@@ -13,7 +13,8 @@ from collections.abc import Collection, Iterable, Sequence
 from itertools import compress, repeat
 from typing import Any, NamedTuple
 
-from neumann.storage.query.columns import SqlValue
+from neumann.storage.query import instants
+from neumann.storage.query.columns import SqlValue, all_have_field
 
 _TEXTS_MAX = 8
 """To search a value for more texts costs about as much as to decode it."""
@@ -29,18 +30,25 @@ def may_be_converted(text: str) -> bool:
 
 
 class Prefilter(NamedTuple):
-    """A test that passes the values that contain one of the `needles`, ignoring case if `is_folded`."""
+    """A test that passes the values that contain one of the `needles`, ignoring case if `is_folded`.
+
+    If a row may also match because it lacks a field, that is the `defaulted` field. The test then passes all
+    of a batch that has such a row.
+    """
 
     needles: Collection[bytes]
     is_folded: bool
+    defaulted: str | None
 
     @classmethod
-    def of(cls, constants: Collection[SqlValue], collation: str) -> Prefilter | None:
+    def of(
+        cls, constants: Collection[SqlValue], collation: str, defaulted: str | None = None
+    ) -> Prefilter | None:
         """Build the filter for a field that must equal one of the constants.
 
         Returns None if a search could miss a matching row, or would not pay off.
         """
-        if not 0 < len(constants) <= _TEXTS_MAX:
+        if not 0 < len(constants) <= _TEXTS_MAX or collation == instants.COLLATION:
             return None
 
         needles: set[bytes] = set()
@@ -52,12 +60,14 @@ class Prefilter(NamedTuple):
             if may_be_converted(text):
                 return None
             needles.add(text.encode().lower() if is_folded else text.encode())
-        return cls(needles, is_folded)
+        return cls(needles, is_folded, defaulted)
 
     def keep(self, values: Sequence[Any], positions: Sequence[int]) -> list[int]:
         """Return those `positions` in `values` at which the value may match."""
         if len(positions) < len(values):
             values = [values[position] for position in positions]
+        if self.defaulted is not None and not all_have_field(values, self.defaulted):
+            return list(positions)
         if self.is_folded:
             values = list(map(bytes.lower, values))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from neumann.errors import BadInput, NeumannError, TooLarge
-from neumann.storage.query.database import Database, list_names
+from neumann.storage.query.database import LIKE_PATTERN_BYTES_MAX, Database, list_names
 from neumann.storage.query.execution import as_written
 
 OUT_OF_MEMORY = "the running queries need more memory than SQL may use"
@@ -25,6 +25,9 @@ def refusal(engine: Any, error: Exception, database: Database) -> NeumannError:
     if "no such column" in text:
         columns = [f"{table} has {list_names(names)}" for table, names in database.declared.items()]
         return BadInput(f"SQL: {text}", remedy="; ".join(columns))
+    if text == "LIKE or GLOB pattern too complex":
+        message = f"a pattern of LIKE or GLOB has more than {LIKE_PATTERN_BYTES_MAX} bytes"
+        return TooLarge(message, remedy="shorten it, or compare with = or instr")
 
     if isinstance(error, engine.NoMemError):
         return TooLarge(OUT_OF_MEMORY)

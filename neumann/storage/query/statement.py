@@ -8,7 +8,8 @@ The caller's *models*, the fields of its typed tables, give an empty table its c
 them only if SQLite reports a missing column, because a further column could change the meaning of a statement
 that works without it.
 
-A result is never truncated: exceeding a limit is an error. attempt.py lists the reasons for another run.
+A result is never truncated: exceeding a limit is an error. attempt.py lists the reasons for another run, and
+ambiguity.py may repeat a statement that has succeeded.
 """
 
 from __future__ import annotations
@@ -17,17 +18,20 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from neumann.errors import BadInput, TooLarge
-from neumann.storage.query import spelling, syntax, warnings
+from neumann.format.sort_keys import DATETIME
+from neumann.storage.query import instants, spelling, syntax
 from neumann.storage.query.affinity import Restart
-from neumann.storage.query.as_numbers import NumericUse
+from neumann.storage.query.ambiguity import Reading, refuse_if_ambiguous
 from neumann.storage.query.attempt import Attempt, Models
-from neumann.storage.query.columns import Interrupt, SqlValue, first_row
+from neumann.storage.query.columns import Interrupt, SqlValue, first_row, fold_of
 from neumann.storage.query.database import Database
 from neumann.storage.query.execution import as_written, execute, load_engine, prepare
 from neumann.storage.query.lookup import IndexCopy
+from neumann.storage.query.modeled import ModeledFields
 from neumann.storage.query.planner import COMPARISONS, EQUALITIES, InMode
 from neumann.storage.query.refusals import OUT_OF_MEMORY, is_temporary_file_error, message_of, refusal
 from neumann.storage.query.resolution import fields_read, table_in_another_case, tables_spelled
+from neumann.storage.query.usage import Usage
 from neumann.storage.query.virtual import KeyNotText, NotUnique, VirtualTable
 from neumann.storage.store.view import View
 
@@ -52,7 +56,6 @@ class _WarnedResult(QueryResult):
     """A result with warnings. They are attributes, because programs unpack a QueryResult as three items."""
 
     warnings: list[str]
-    field_warnings: Sequence[str] = ()
 
     def __repr__(self) -> str:
         return repr(QueryResult(*self))
@@ -63,9 +66,12 @@ def warnings_of(result: QueryResult) -> list[str]:
     return result.warnings if isinstance(result, _WarnedResult) else []
 
 
-def field_warnings_of(result: QueryResult) -> Sequence[str]:
-    """Return the warnings about types and defaults. Python logs these, as they appear only as data ages."""
-    return result.field_warnings if isinstance(result, _WarnedResult) else ()
+class _Run(NamedTuple):
+    """A run that has succeeded, with the tables that it has read."""
+
+    result: QueryResult
+    tables: Sequence[VirtualTable]
+    usage: Usage
 
 
 def run(
@@ -77,24 +83,45 @@ def run(
     rows_max: int,
     check: Interrupt,
     models: Models | None = None,
-    defaults: Models | None = None,
+    modeled: ModeledFields | None = None,
     indexes: Sequence[IndexCopy] = (),
 ) -> QueryResult:
     """Run one statement over `view`, the state at `index`.
 
-    `defaults` are the fields of each table that deserve a warning if a row lacks them.
-    Raises BadInput if the statement is not a query of these tables, TooLarge for a result above a limit, and
-    anything that `check` raises.
+    `models` names the fields of the caller's typed tables, and `modeled` says how to read them.
+    Raises BadInput if the statement is not a query of these tables or its result is ambiguous, TooLarge for a
+    result above a limit, and anything that `check` raises.
     """
     assert rows_max > 0
     bindings = _checked_bindings(sql, params)
     engine = load_engine()
+    models = models or {}
+    attempt = Attempt(
+        tables_spelled(view, sql, check, models),
+        models={table: fields for table, fields in models.items() if not first_row(view, table)},
+        indexes=indexes,
+        operators=COMPARISONS,
+        modeled=modeled or {},
+    )
+
+    def run_as(reading: Reading) -> _Run:
+        attempt.reading = reading
+        return _run(engine, view, index, sql, bindings, rows_max, check, models, attempt)
+
     try:
-        return _run(
-            engine, view, index, sql, bindings, rows_max, check, models or {}, defaults or {}, indexes
+        first = run_as(Reading())
+        refuse_if_ambiguous(
+            sql,
+            bindings,
+            first.usage,
+            rows=first.result.rows,
+            watches=[watch for table in first.tables for watch in table.watches],
+            run=lambda reading: run_as(reading).result.rows,
+            check=check,
         )
     except MemoryError as error:  # apsw raises it, or NoMemError, at the heap limit
         raise TooLarge(OUT_OF_MEMORY) from error
+    return _with_warnings(first.result, first.tables)
 
 
 def _run(
@@ -106,18 +133,16 @@ def _run(
     rows_max: int,
     check: Interrupt,
     models: Models,
-    defaults: Models,
-    indexes: Sequence[IndexCopy],
-) -> QueryResult:
+    attempt: Attempt,
+) -> _Run:
     """Run the statement until no assumption is refuted. Each handler corrects the attempt, or gives up."""
-    empty_table_models = {table: fields for table, fields in models.items() if not first_row(view, table)}
-    attempt = Attempt(
-        tables_spelled(view, sql, check, models),
-        models=empty_table_models,
-        indexes=indexes,
-        operators=COMPARISONS,
-    )
-    shielded = syntax.shield(sql)
+    times = [
+        fold_of(field)
+        for fields in attempt.modeled.values()
+        for field, modeled in fields.items()
+        if modeled.kind == DATETIME
+    ]
+    shielded = syntax.shield(instants.collate(sql, ["time", *times]))
 
     while True:
         check()
@@ -135,12 +160,15 @@ def _run(
             with database.connect(engine) as connection:
                 # An extra preparation shows the planner which constraints compare with constants.
                 prepare(engine, connection, rewritten, bindings)
-                numeric = NumericUse(sql, bindings, attempt.tables, check)
-                database.watch_columns(defaults, numeric)
-                columns, rows = execute(connection, rewritten, bindings, rows_max)
+                usage = Usage(sql, bindings)
+                database.watch_columns(usage)
+                database.decimals.replace_sums(connection)
+                columns, rows = execute(connection, rewritten, bindings, rows_max, database.decimals)
                 database.confirm_guesses()
+
+                attempt.fields = database.fields  # for a further run
                 result = QueryResult([as_written(column) for column in columns], rows, index)
-                return _with_warnings(result, database.virtual_tables, sql, bindings, numeric, check)
+                return _Run(result, list(database.virtual_tables), usage)
         except UnicodeDecodeError as error:
             # apsw cannot pass such text to Python. If it was in a constraint, leave that to SQLite.
             if not attempt.operators:
@@ -183,28 +211,15 @@ def _correct_after_error(
     return True
 
 
-def _with_warnings(
-    result: QueryResult,
-    tables: Sequence[VirtualTable],
-    sql: str,
-    bindings: Any,
-    numeric: NumericUse,
-    check: Interrupt,
-) -> QueryResult:
-    """Attach the warnings that follow from what the tables saw during the run."""
-    hidden_warnings = list(warnings.of_hidden_fields(tables))
-    field_warnings = [
-        *warnings.of_mixed_types(tables, sql, bindings, check),
-        *warnings.of_texts(tables, numeric),
-        *warnings.of_defaults(tables, sql, check),
-    ]
-    if not hidden_warnings and not field_warnings:
-        return result
-
+def _with_warnings(result: QueryResult, tables: Sequence[VirtualTable]) -> QueryResult:
+    """Attach a warning for each table in which the column `key` has hidden a field."""
     warned = _WarnedResult(*result)
-    warned.warnings = hidden_warnings + field_warnings
-    warned.field_warnings = field_warnings
-    return warned
+    warned.warnings = [
+        f"key is the built-in column; the field key of {table.name} is the column _key"
+        for table in tables
+        if table.hides_key
+    ]
+    return warned if warned.warnings else result
 
 
 class _NamedParams(dict[str, object]):

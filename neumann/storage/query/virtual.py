@@ -19,28 +19,35 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
+from neumann.errors import BadInput
 from neumann.format.command import row_key, split_row_key, table_end
+from neumann.format.sort_keys import DATETIME, DECIMAL
 from neumann.format.table import NO_ROWS, Columns
 from neumann.format.times import time_text
-from neumann.storage.query import syntax
+from neumann.storage.query import instants, syntax
 from neumann.storage.query.affinity import Affinity, Restart
+from neumann.storage.query.ambiguity import Reading, Watch
 from neumann.storage.query.columns import (
     FIXED,
     Interrupt,
     SqlValue,
     cell,
+    column_of,
     fields_of,
     first_row,
     fold,
     fold_of,
+    hidden_fields,
+    quoted,
 )
+from neumann.storage.query.decimals import Decimals, operands_as_stored
 from neumann.storage.query.join_index import JoinIndex
 from neumann.storage.query.lookup import IndexCopy, Lookups
-from neumann.storage.query.observations import Observations
+from neumann.storage.query.modeled import Modeled
 from neumann.storage.query.planner import (
     FIRST_FIELD_COLUMN,
     KEY_COLUMN,
@@ -51,6 +58,7 @@ from neumann.storage.query.planner import (
 )
 from neumann.storage.query.prefilter import Prefilter
 from neumann.storage.query.spelling import SameName, columns_of, names_in, words_of
+from neumann.storage.query.usage import Usage
 from neumann.storage.store.stored_types import ABSENT, NULL
 from neumann.storage.store.view import View
 
@@ -82,8 +90,10 @@ class KeyNotText(Exception):
 class VirtualTable:
     """A table for one run of a statement, with the fields that the statement may name.
 
-    `affinities` has the type of each of the `fields` (affinity.py). The table takes constraints with the
-    given `operators`. `scratch` returns the database for join indexes, and is None if none may be built.
+    `affinities` has the type of each of the `fields` (affinity.py), and `modeled` what a model says about it.
+    The table adds its Decimal columns to `decimals`, and reads the texts of numbers as `reading` says. It
+    takes constraints with the given `operators`. `scratch` returns the database for join indexes, and is None
+    if none may be built.
 
     Indexes must not change the order of a result, so plans ignore them, with one exception. If a table has
     one matching row, a join with one other table has the same order whichever comes first. So with
@@ -97,6 +107,9 @@ class VirtualTable:
         fields: Sequence[str],
         *,
         affinities: Sequence[Affinity],
+        modeled: Sequence[Modeled],
+        decimals: Decimals,
+        reading: Reading,
         sql: str,
         check: Interrupt,
         operators: Mapping[int, str],
@@ -110,15 +123,29 @@ class VirtualTable:
         self.name = name
         self.fields = fields
         self.affinities = affinities
+        self.modeled = modeled
         self.check = check
         self.rows_read = 0
         self.was_unique = False
         """Whether a plan that assumes at most one row has run, and its assumption held."""
-        self.observed = Observations(view, name)
+        self.hides_key = False
+        """Whether the statement uses the column `key`, and a row has a field of that name."""
+        self.watches: list[Watch] = []
+        """The fields whose type may matter to the statement, and which no model explains."""
+        self.refuses_absent = [False] * len(fields)
+        """For each field, whether the statement needs a default that only the model can compute."""
+        self._watched_fixed: set[str] = set()
         self._declared_integers: list[bool] = []
         """For each field, whether its column was declared INTEGER. A change restarts the statement."""
         self._scratch = scratch
         self._join_indexes: dict[tuple[Constraint, ...], JoinIndex] = {}
+
+        self.converters: list[Callable[[Any], SqlValue]] = [cell] * len(fields)
+        """For each field, the function that makes a cell of its value."""
+        self._fixed_types: dict[int, str] = {}
+        """The declarations that do not depend on the rows, by the number of the field."""
+        self.is_reread = bool(reading.fields)
+        self._choose_conversions(decimals, reading)
 
         # SQL ignores the case of column names, but stored fields can differ in case alone.
         self.folds = [fold_of(field) for field in fields]
@@ -137,9 +164,31 @@ class VirtualTable:
         self.mixes_affinities = syntax.mixes_affinities(words)
         self._lookups: Lookups | None = None
         if indexes:
-            self._lookups = Lookups(view, check, indexes, self._indexable_fields(), self.mixes_affinities)
+            by_field = dict(zip(fields, modeled, strict=True))
+            self._lookups = Lookups(
+                view,
+                check,
+                [index for index in indexes if _sorts_decimals_by_value(index, by_field)],
+                self._indexable_fields(),
+                by_field,
+                mixes_affinities=self.mixes_affinities or self.is_reread,
+            )
         unique_columns = self._columns_assumed_unique(sql) if may_be_unique else set()
         self.planner = Planner(words, operators, in_mode, sqlite_version, unique_columns)
+
+    def _choose_conversions(self, decimals: Decimals, reading: Reading) -> None:
+        """Set the converter and the type of each field whose texts stand for numbers or times."""
+        for number, (field, model) in enumerate(zip(self.fields, self.modeled, strict=True)):
+            if model.kind == DECIMAL:
+                decimal = decimals.add_column()
+                self.converters[number] = decimal.cell
+                self._fixed_types[number] = decimal.declared
+            elif model.kind == DATETIME:
+                self._fixed_types[number] = f"COLLATE {instants.COLLATION}"
+            elif (self.name, field) in reading.fields:
+                self.converters[number] = reading.cell
+                if not reading.as_text:
+                    self._fixed_types[number] = "NUMERIC"
 
     def _indexable_fields(self) -> dict[str, Affinity]:
         """Return the fields for which an index of `find` may replace a scan."""
@@ -165,10 +214,14 @@ class VirtualTable:
             self._guess_types(first_row(self.view, self.name, reverse=True))
         self._declared_integers = [affinity.declares_integer for affinity in self.affinities]
 
-        columns = ["key TEXT PRIMARY KEY NOT NULL", "revision INTEGER NOT NULL", "time TEXT NOT NULL"]
-        for column, affinity in zip(columns_of(self.fields), self.affinities, strict=True):
-            quoted = '"' + column.replace('"', '""') + '"'
-            columns.append(f"{quoted} INTEGER" if affinity.declares_integer else quoted)
+        columns = [
+            "key TEXT PRIMARY KEY NOT NULL",
+            "revision INTEGER NOT NULL",
+            f"time TEXT NOT NULL COLLATE {instants.COLLATION}",
+        ]
+        for number, column in enumerate(columns_of(self.fields)):
+            learned_type = "INTEGER" if self._declared_integers[number] else ""
+            columns.append(f"{quoted(column)} {self._fixed_types.get(number, learned_type)}")
         return f"CREATE TABLE rows({', '.join(columns)}) WITHOUT ROWID"
 
     def learn_types(self, row: Mapping[str, Any]) -> None:
@@ -207,12 +260,62 @@ class VirtualTable:
         )
         return any(len(field_types) > 1 for field_types in types)
 
-    def watch_fields(self, read: Collection[str], defaults: Collection[str]) -> None:
-        """Take note of the columns that the prepared statement reads, and of the fields with a default."""
-        folds = {*map(fold, read), *(self.folds[number] for number in self.planner.constrained_fields())}
-        columns = zip(columns_of(self.fields), self.fields, self.affinities, strict=True)
-        used = {field: affinity for column, field, affinity in columns if fold(column) in folds}
-        self.observed.watch_fields(used, defaults)
+    def watch_fields(self, usage: Usage) -> None:
+        """Prepare for the values that the statement cannot take as they are, given how it uses each field."""
+        for number, (field, model) in enumerate(zip(self.fields, self.modeled, strict=True)):
+            self.refuses_absent[number] = model.is_computed and usage.needs_value(fold_of(field))
+            if model.kind or self.is_reread:
+                continue
+            watch = Watch(self.name, field, self.affinities[number], usage)
+            if watch.uses:
+                self.watches.append(watch)
+            if watch.may_compare_text:
+                self.converters[number] = watch.cell
+
+    def watch_fixed_columns(self, columns: set[str]) -> None:
+        """Look for fields that these fixed columns hide, in the first row and in each row that is read."""
+        self._watched_fixed = columns
+        if columns:
+            self.find_hidden_fields(first_row(self.view, self.name))
+
+    def find_hidden_fields(self, values: Sequence[bytes | None]) -> None:
+        """Raise BadInput if `revision` or `time` is watched, and a packed value has such a field."""
+        if not self._watched_fixed:
+            return
+        for column in sorted(hidden_fields(values, self._watched_fixed)):
+            if column != "key":  # A field `key` usually repeats the row's key, and gets only a warning.
+                raise BadInput(
+                    f"{column} is ambiguous: it is a built-in column, and also a field of {self.name}",
+                    remedy=f"write _{column} for the field; in a statement that names _{column}, "
+                    f"{column} is the built-in column",
+                )
+            self.hides_key = True
+            self._watched_fixed.remove(column)
+
+    def value_of_absent(self, number: int, row: Mapping[str, Any]) -> Any:
+        """Return the value that the model gives to a field which this row lacks."""
+        model = self.modeled[number]
+        for alias in model.aliases:
+            if alias in row:
+                return row[alias]
+        if self.refuses_absent[number]:
+            field = self.fields[number]
+            raise BadInput(
+                f"a row of {self.name} lacks the field {field}, and SQL cannot compute its default",
+                remedy=f"write COALESCE({quoted(column_of(field))}, DEFAULT) with a value for DEFAULT, "
+                "or write those rows again through the typed table",
+            )
+        return model.default
+
+    def prefilter(self, constraint: Constraint, values: set[SqlValue]) -> Prefilter | None:
+        """Return the filter for a field that must equal one of the values, or None if there can be none."""
+        number = constraint.column - FIRST_FIELD_COLUMN
+        model = self.modeled[number]
+        if model.kind == DATETIME:  # Another text may name the same instant.
+            return None
+        # A value under an alias has the same bytes, so only a default can match without them.
+        may_match_default = model._replace(aliases=()).may_match_absent(values)
+        return Prefilter.of(values, constraint.collation, self.fields[number] if may_match_default else None)
 
     def BestIndexObject(self, info: apsw.IndexInfo) -> bool:
         self.planner.add_plan(info)
@@ -227,16 +330,18 @@ class VirtualTable:
         for constraint, argument in zip(self.planner.plans[plan], arguments, strict=True):
             is_on_field = constraint.column >= FIRST_FIELD_COLUMN
             if is_on_field and constraint.collation == "BINARY" and argument is not None:
-                field = self.fields[constraint.column - FIRST_FIELD_COLUMN]
-                operands[field] = argument if isinstance(argument, set) else {argument}
+                number = constraint.column - FIRST_FIELD_COLUMN
+                values: set[SqlValue] = argument if isinstance(argument, set) else {argument}
+                if self.modeled[number].kind == DECIMAL:
+                    values = operands_as_stored(values)
+                if values and self.modeled[number].kind != DATETIME:
+                    operands[self.fields[number]] = values
         addresses = self._lookups.find(operands)
 
         if plan in self.planner.unique_plans:
             if addresses is None or len(addresses) > 1:
                 raise NotUnique(self.name)
             self.was_unique = True
-        if addresses is not None and self.observed.defaulted:
-            self.observed.inspect_skipped_rows()
         return addresses
 
     def join_index(self, constraints: tuple[Constraint, ...]) -> JoinIndex | None:
@@ -249,7 +354,6 @@ class VirtualTable:
 
             def cells(rows: Columns) -> Iterator[list[SqlValue]]:
                 self.check()
-                self.observed.inspect_defaults(rows.values)
                 return Cursor(self).cells(rows, columns)
 
             runs = self.view.runs(row_key(self.name, ""), table_end(self.name), blocks_per_read=1)
@@ -299,7 +403,7 @@ class Cursor:
         low, high = row_key(name, ""), table_end(name)
         exact_addresses: set[str] | None = None
         equalities: dict[Constraint, Any] = {}
-        required_values: list[tuple[set[SqlValue], str]] = []
+        required_values: list[tuple[Constraint, set[SqlValue]]] = []
         for constraint, argument in zip(self._table.planner.plans[int(plan)], arguments, strict=True):
             operator = constraint.operator
             if operator == "in" and not isinstance(argument, set | str | None):
@@ -314,11 +418,14 @@ class Cursor:
             # A prefilter can search for the values that a field must have.
             values = argument if isinstance(argument, set) else {argument}
             if constraint.column >= FIRST_FIELD_COLUMN and self._table.may_skip:
-                required_values.append((values, constraint.collation))
+                required_values.append((constraint, values))
 
             # A constraint on the key selects single rows, or narrows the range [low, high).
             if not constraint.is_on_key:
                 continue
+            if self._table.is_reread and operator in ("eq", "in"):
+                # The first run had a text here, and found its row without a scan.
+                values = {str(value) if type(value) is int else value for value in values}
             texts = {value for value in values if isinstance(value, str)}
             if len(texts) < len(values - {None}):
                 continue  # only SQLite knows how text compares with another type
@@ -348,7 +455,7 @@ class Cursor:
         self,
         candidates: set[str] | None,
         equalities: Mapping[Constraint, Any],
-        required_values: Sequence[tuple[set[SqlValue], str]],
+        required_values: Sequence[tuple[Constraint, set[SqlValue]]],
         low: str,
         high: str,
     ) -> None:
@@ -360,7 +467,8 @@ class Cursor:
             return
 
         # Candidates pass the prefilters too, so that the statement meets no type that a scan would skip.
-        self._prefilters = [prefilter for search in required_values if (prefilter := Prefilter.of(*search))]
+        prefilters = (self._table.prefilter(*required) for required in required_values)
+        self._prefilters = [prefilter for prefilter in prefilters if prefilter]
         if candidates is not None:
             addresses = [address for address in candidates if low <= address < high]
             self._runs = _read_by_address(view, sorted(addresses, reverse=self._reverse))
@@ -376,9 +484,7 @@ class Cursor:
         self._position = next(self._positions, -1)
         while self._position < 0 and (rows := next(self._runs, None)) is not None:
             self._rows = rows
-            self._table.observed.inspect(rows.values)
-            if self._table.observed.key_lengths is not None:
-                self._table.observed.key_lengths.add(rows.keys)
+            self._table.find_hidden_fields(rows.values)
 
             positions: Sequence[int] = range(len(rows.keys))
             for prefilter in self._prefilters:
@@ -393,11 +499,12 @@ class Cursor:
 
     def Column(self, number: int) -> SqlValue:
         if number >= FIRST_FIELD_COLUMN:
-            value = self._field(number - FIRST_FIELD_COLUMN)
-            affinity = self._table.affinities[number - FIRST_FIELD_COLUMN]
+            number -= FIRST_FIELD_COLUMN
+            value = self._field(number)
+            affinity = self._table.affinities[number]
             if type(value) not in affinity.classes:  # HOT PATH: most cells need no call
                 self._learn(affinity, value)
-            return cell(value)
+            return self._table.converters[number](value)
         if number == KEY_COLUMN:
             return split_row_key(self._rows.keys[self._position])[1]
         if number == REVISION_COLUMN:
@@ -426,7 +533,7 @@ class Cursor:
             yield [self.Column(column) for column in columns]
 
     def _field(self, number: int) -> Any:
-        """Return the value of a field in the current row, or None if the row lacks it.
+        """Return the value of a field in the current row, or its default if the row lacks it.
 
         The statement's spelling is tried first, then the declared one, and then any other case.
         """
@@ -445,14 +552,23 @@ class Cursor:
         if spelling in self._fields:
             return self._fields[spelling]
 
-        if not self._table.has_unique_fold[number]:
-            return None
-        if self._by_fold is None:
-            self._by_fold = {fold_of(field): value for field, value in self._fields.items()}
-        return self._by_fold.get(self._table.folds[number])
+        if self._table.has_unique_fold[number]:
+            if self._by_fold is None:
+                self._by_fold = {fold_of(field): value for field, value in self._fields.items()}
+            if self._table.folds[number] in self._by_fold:
+                return self._by_fold[self._table.folds[number]]
+        return self._table.value_of_absent(number, self._fields)
 
     def Close(self) -> None:
         self._runs, self._rows = iter(()), NO_ROWS
+
+
+def _sorts_decimals_by_value(index: IndexCopy, modeled: Mapping[str, Modeled]) -> bool:
+    """Return whether an index has "9.5" and "9.50" in one place, for each Decimal among its fields."""
+    decimals = (
+        field for field in index.entries.fields if modeled.get(field.names[0], Modeled()).kind == DECIMAL
+    )
+    return all(field.kind == DECIMAL for field in decimals)
 
 
 def _spellings_by_fold(sql: str) -> dict[str, list[str]]:

@@ -18,6 +18,7 @@ from neumann.config import LimitsConfig
 from neumann.errors import BackPressure, BadInput, TooLarge, Unavailable
 from neumann.format import command
 from neumann.node.node import Node
+from neumann.node.reads import queries
 from neumann.node.reads.queries import QUERIES_MAX
 from neumann.storage.query.statement import QueryResult
 from neumann.storage.store.view import View
@@ -27,6 +28,8 @@ from tests.support.polling import until
 pytestmark = pytest.mark.integration
 
 ENDLESS_QUERY = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT COUNT(*) FROM n"
+STUCK_QUERY = "SELECT instr(hex(zeroblob(:size)), hex(zeroblob(:size / 2)) || 'x')"
+"""One call of a function, whose time is quadratic in the size."""
 
 
 def is_running(node: Node) -> bool:
@@ -152,6 +155,41 @@ async def test_a_node_that_stops_ends_its_query(tmp_path: Path) -> None:
         await asyncio.sleep(0.05)
     with pytest.raises(Unavailable, match="the node stops"):
         await running_query
+
+
+async def test_a_statement_that_is_stuck_in_a_function_delays_nothing(tmp_path, monkeypatch):
+    """Bug: its caller got no timeout, the next statement queued behind it, and the node could not stop."""
+    monkeypatch.setattr(queries, "_OVERRUN_S", 0.05)
+
+    # However fast this machine runs `instr`, the thread stays in the statement until the test has ended.
+    may_end = threading.Event()
+    run = queries.statement.run
+
+    def run_and_stay(view, index, sql, *arguments, **options):
+        try:
+            return run(view, index, sql, *arguments, **options)
+        finally:
+            if sql == STUCK_QUERY:
+                may_end.wait(60)
+
+    monkeypatch.setattr(queries.statement, "run", run_and_stay)
+    try:
+        async with asyncio.timeout(30), one_node(config_of(tmp_path)) as node:
+            await node.query("SELECT 1")  # It loads SQLite.
+            with pytest.raises(TooLarge, match="longer than"):
+                await node.query(STUCK_QUERY, {"size": 100_000}, timeout_s=0.2)
+            assert (await node.query("SELECT 1")).rows == [(1,)]
+
+            # Another one is still awaited when the node stops.
+            occupied = len(node._queries._running)
+            waiting = asyncio.create_task(node.query(STUCK_QUERY, {"size": 2}))
+            await until(lambda: len(node._queries._running) > occupied, "the query runs")
+        with pytest.raises(Unavailable):
+            await asyncio.wait_for(waiting, 10)
+    finally:
+        may_end.set()
+
+    await until(lambda: not is_running(node), "the threads end")
 
 
 async def test_a_client_and_an_embedded_store_give_the_same_result(tmp_path: Path) -> None:

@@ -5,6 +5,9 @@ None of them may change a result. Each test builds the same rows twice: as a `vi
 `sqlite`, a plain in-memory database that serves as the reference. It then compares the results of seeded
 random statements, often by `repr`, so that 5 differs from 5.0. A failure prints the statement.
 
+The rows mix numbers and texts, so neumann refuses many statements as ambiguous. `answer` then repeats them
+with a model that settles the meaning, so that their results are compared too.
+
 Two terms of SQLite recur. A column's *affinity* decides whether 5 equals '5', and a *collation* such as
 NOCASE decides which texts are equal. In the generators, a repeated choice is a more likely one.
 """
@@ -22,15 +25,16 @@ import apsw
 import msgpack
 import pytest
 
+from neumann.errors import BadInput
 from neumann.format.find import Field
-from neumann.format.sort_keys import KINDS
+from neumann.format.sort_keys import KINDS, PLAIN
 from neumann.format.times import time_text
 from neumann.format.values import plain
 from neumann.storage.query.lookup import IndexCopy
-from neumann.storage.query.statement import warnings_of
+from neumann.storage.query.modeled import Modeled
 from neumann.storage.store.view import View
 from tests.storage.query.counting import Counting
-from tests.support.query_state import SECOND_NS, State, index_of, rows_of, run_query, run_with
+from tests.support.query_state import SECOND_NS, State, index_of, rows_of, run_with
 from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
@@ -44,6 +48,26 @@ KEYS += ["Inf", "a ", "2.5"]
 VALUES = [None, True, False, 0, 1, 5, -7, 2**62, 2.5, -0.5, math.inf, "", "5", "a", "A", "ab", "é", b"", b"5"]
 VALUES += [5.0, "05", "5.0", " 5", "a ", "B", 90, "9e1", 2**62 + 1, float(2**62), "Inf", "030", 30]
 VALUES += ["x" * 3000]
+
+AS_STORED = {table: dict.fromkeys((*FIELDS, "value"), Modeled(PLAIN)) for table in (*TABLES, "t", "vacant")}
+"""Models in which every text is meant as text."""
+KEY_AND_SIZE = re.compile(r"key\)? (?:[<>]|BETWEEN)|(?:[<>]=?|BETWEEN) (?:\w+\.)?key")
+
+
+def is_ambiguous(error):
+    return "depends on whether" in error.message
+
+
+def answer(view, sql, params=(), **options):
+    """Return the result of a statement, or None if it is refused for comparing a key with a number."""
+    try:
+        return run_with(view, sql, params, **options)
+    except BadInput as error:
+        if is_ambiguous(error):
+            return run_with(view, sql, params, modeled=AS_STORED, **options)
+        if "keys are text" in error.message and KEY_AND_SIZE.search(sql):
+            return None
+        raise
 
 
 # --- single statements ----------------------------------------------------------------------------
@@ -180,7 +204,9 @@ def test_statements(tmp_path: Path, seed: int) -> None:
     nonempty = 0
     for _ in range(150):
         sql, is_ordered = random_statement(rng)
-        ours = run_query(view, sql)
+        ours = answer(view, sql)
+        if ours is None:
+            continue
         if "SELECT * " in sql:  # neumann's columns are in another order, so name them for SQLite.
             sql = sql.replace("*", ", ".join(map(quoted, ours.columns)), 1)
 
@@ -307,8 +333,9 @@ def test_joins_and_subqueries(tmp_path, seed):
     for _ in range(150):
         sql = random_join(rng)
         expected = list(sqlite.execute(sql))
-        assert repr(run_query(view, sql).rows) == repr(expected), sql
-        nonempty += bool(expected)
+        if ours := answer(view, sql):
+            assert repr(ours.rows) == repr(expected), sql
+            nonempty += bool(expected)
 
     assert nonempty > 50, "too few statements returned rows"
 
@@ -348,7 +375,7 @@ def test_empty_tables_subqueries_and_lists(tmp_path, seed):
 
         expected = list(sqlite.execute(sql))
         # An empty table has no fields from which neumann could learn its columns, so a model names them.
-        assert run_with(view, sql, models={"vacant": FIELDS}).rows == expected, sql
+        assert answer(view, sql, models={"vacant": FIELDS}).rows == expected, sql
         nonempty += bool(expected)
 
     assert nonempty > 10, "too few statements returned rows"
@@ -464,7 +491,7 @@ def test_filters_on_text(tmp_path, seed):
         )
 
         expected = list(sqlite.execute(sql, params))
-        assert repr(rows_of(view, sql, params)) == repr(expected), (sql, params)
+        assert repr(answer(view, sql, params).rows) == repr(expected), (sql, params)
         nonempty += bool(expected)
 
     assert nonempty > 100, "too few statements returned rows"
@@ -481,7 +508,7 @@ def test_collations_in_the_sides_of_or(tmp_path, column):
         "{0} COLLATE NOCASE = y.a OR {0} = y.b",
     ):
         sql = f"SELECT y.key, x.key FROM other y LEFT JOIN cities x ON {where.format(column)} ORDER BY 1, 2"
-        assert rows_of(view, sql) == list(sqlite.execute(sql)), sql
+        assert answer(view, sql).rows == list(sqlite.execute(sql)), sql
 
 
 # --- aged tables, whose fields have come and gone over time ---------------------------------------
@@ -540,17 +567,14 @@ def random_report(rng):
     )
 
 
-def compares_text_with_number(sqlite, sql):
-    """Return whether a statement from `random_report` compares a field that has text with a number."""
-    compared = re.search(r"x\.(\w) (?:[=<>]+ |IN \((?:'\w+', )?)\d", sql)
-    if not compared:
-        return False
-    return ("text",) in list(sqlite.execute(f"SELECT typeof({compared[1]}) FROM cities"))
+def with_numbers(rows):
+    """Count the rows, with the odd text "2" as a number."""
+    return Counter(tuple(2 if cell == "2" else cell for cell in row) for row in rows)
 
 
 @pytest.mark.parametrize("seed", range(8))
 def test_aged_tables(tmp_path, seed):
-    """If an odd text or float changes how the integers of its field compare, there is a warning."""
+    """If an odd text or float changes how the integers of its field compare, the statement is refused."""
     rng = random.Random(seed)
     odd = [None, "2", 2.5, "x"][seed % 4]
     view, sqlite = aged_tables(rng, tmp_path, odd)
@@ -563,15 +587,19 @@ def test_aged_tables(tmp_path, seed):
             f"INSERT INTO {table} VALUES (?, ?, ?, ?, ?)", sqlite.execute(f"SELECT * FROM {table}")
         )
 
+    answered = 0
     for _ in range(50):
         sql = random_report(rng)
-        result = run_query(view, sql)
-        assert Counter(result.rows) == Counter(sqlite.execute(sql)), sql
+        assert Counter(answer(view, sql).rows) == Counter(sqlite.execute(sql)), sql
 
-        if odd is None or "x.a" not in sql:
-            assert len(warnings_of(result)) == compares_text_with_number(sqlite, sql), sql
-        elif Counter(result.rows) != Counter(numeric.execute(sql)):
-            assert warnings_of(result), sql
+        try:
+            rows = rows_of(view, sql)
+        except BadInput:
+            continue
+        assert with_numbers(rows) == with_numbers(numeric.execute(sql)), sql
+        answered += 1
+
+    assert answered > 20, "too many statements were refused"
 
 
 # --- indexes, which are compared with neumann's own scans -----------------------------------------
@@ -624,8 +652,8 @@ def assert_indexes_match_scans(rng, view, tables, names, statements):
         for index in indexes:
             index.candidates_max, index.budget = rng.choice([(3, 10), (1000, 30), (1000, 10_000)])
 
-        with_indexes = run_with(view, sql, params, indexes=indexes)
-        with_scans = run_with(view, sql, params)
+        with_indexes = answer(view, sql, params, indexes=indexes)
+        with_scans = answer(view, sql, params)
         assert repr(with_indexes) == repr(with_scans), (sql, params)
         statements_with_index += any(index.is_used for index in indexes)
 

@@ -9,10 +9,11 @@ import resource
 import pytest
 
 from neumann.errors import BadInput
+from neumann.format.sort_keys import PLAIN
 from neumann.storage.query import columns
-from neumann.storage.query.statement import warnings_of
+from neumann.storage.query.modeled import Modeled
 from tests.storage.query.counting import Counting
-from tests.support.query_state import State, rows_of, run_query
+from tests.support.query_state import State, rows_of, run_query, run_with
 
 ROWS = 600
 # Five passes over both tables of a join. A nested loop would need ROWS * ROWS.
@@ -124,12 +125,18 @@ def test_a_join_starts_with_the_filtered_table(shop, tables, where, decoded):
     assert len(decoded) <= LINEAR_COST_MAX
 
 
+def rows_as_stored(view, sql, params=()):
+    """Run a statement with models in which "user" and "author" are text, and so not ambiguous."""
+    modeled = {"orders": {"user": Modeled(PLAIN)}, "posts": {"author": Modeled(PLAIN)}}
+    return run_with(view, sql, params, modeled=modeled).rows
+
+
 def test_short_scans_do_not_index_a_whole_table(shop):
     view = Counting(shop)
     on = "u.key > o.user AND u.key < o.user || '1' AND u.kind = 'a'"
     sql = f"SELECT u.key FROM orders o LEFT JOIN users u ON {on} WHERE o.key IN ('o11', 'o12', 'o13')"
 
-    assert rows_of(view, sql) == [("110",), ("120",), ("130",)]
+    assert rows_as_stored(view, sql) == [("110",), ("120",), ("130",)]
     assert view.rows < ROWS
 
 
@@ -161,21 +168,16 @@ def test_or_needs_one_scan(shop, where):
     assert page.rows < ROWS
 
 
-def test_a_field_that_using_misses_is_pointed_out(tmp_path):
+def test_a_field_that_using_misses_is_refused(tmp_path):
     """The built-in column `time` hides the field "time", which SQL calls `_time`."""
     state = State()
     state.put("a", "1", {"time": 5})
     state.put("b", "1", {"time": 5})
     view = state.view(tmp_path)
 
-    on_column = run_query(view, "SELECT COUNT(*) FROM a JOIN b USING (time)")
-    on_field = run_query(view, "SELECT COUNT(*) FROM a JOIN b USING (_time)")
-
-    assert on_column.rows == [(0,)]
-    assert len(warnings_of(on_column)) == 2  # one for each table
-    assert on_field.rows == [(1,)]
-    assert warnings_of(on_field) == []
-    assert repr(on_column) == repr(on_field._replace(rows=[(0,)])), "warnings are not part of the repr"
+    with pytest.raises(BadInput, match="_time"):
+        run_query(view, "SELECT COUNT(*) FROM a JOIN b USING (time)")
+    assert rows_of(view, "SELECT COUNT(*) FROM a JOIN b USING (_time)") == [(1,)]
 
 
 @pytest.mark.integration
@@ -229,15 +231,17 @@ def test_a_row_that_a_join_rejects_does_not_decide_the_type_of_a_field(tmp_path)
 
     sql = "SELECT p.author = '7' FROM posts p JOIN users u ON u.key = '1' AND p.key + 0 < ? ORDER BY p.key"
     assert rows_of(view, sql, [2]) == [(1,), (0,)]
-    assert rows_of(view, sql, [3]) == [(0,), (0,), (0,)]
+    assert rows_as_stored(view, sql, [3]) == [(0,), (0,), (0,)]
+    with pytest.raises(BadInput, match="CAST"):
+        rows_of(view, sql, [3])
 
 
 def test_a_field_with_another_type_keeps_its_values_apart(tmp_path):
     view = posts_by([None, 7, "007", "7", 7.0], tmp_path)
-    assert rows_of(view, "SELECT key FROM posts WHERE author = '007'") == [("0002",)]
+    assert rows_as_stored(view, "SELECT key FROM posts WHERE author = '007'") == [("0002",)]
 
     copied = "WITH p AS MATERIALIZED (SELECT author FROM posts) SELECT typeof(author) FROM p"
-    assert [kind for (kind,) in rows_of(view, copied)] == ["null", "integer", "text", "text", "real"]
+    assert [kind for (kind,) in rows_as_stored(view, copied)] == ["null", "integer", "text", "text", "real"]
 
 
 @pytest.mark.parametrize("first_author", [None, 1, "1"])

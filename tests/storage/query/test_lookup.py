@@ -30,7 +30,7 @@ def shop(tmp_path_factory):
     for n in range(ROWS):
         user = -n % USERS
         order = {"user": user, "text": str(user), "token": str(UUID(int=n)), "state": "new", "total": n / 2}
-        order["odd"] = "7" if n == 2900 else user
+        order["odd"] = "none" if n == 2900 else user
         if n > 2800:
             order["added"] = n
         state.put("orders", f"{n:04}", order)

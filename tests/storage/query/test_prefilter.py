@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import pytest
 
-from neumann.errors import TooLarge
+from neumann.errors import BadInput, TooLarge
 from neumann.format.command import pack_value, row_key
-from neumann.storage.query.statement import run, warnings_of
+from neumann.storage.query.statement import run
 from neumann.storage.store.view import View
 from tests.support.query_state import INDEX, rows_of, run_query
 
@@ -78,7 +78,8 @@ def test_a_skipped_row_still_sets_two_spellings_apart():
     assert rows_of(view, "SELECT A FROM t WHERE a = 'paid'") == [(None,)]
 
 
-def test_a_hidden_field_is_pointed_out_in_a_skipped_row():
-    """The built-in column `time` hides the field "time", which deserves a warning."""
+def test_a_hidden_field_is_noticed_in_a_skipped_row():
+    """The built-in column `time` hides the field "time", so the statement is ambiguous."""
     view = view_of([{"state": "paid"}, {"state": "new", "time": 5}])
-    assert len(warnings_of(run_query(view, "SELECT time FROM t WHERE state = 'paid'"))) == 1
+    with pytest.raises(BadInput, match="_time"):
+        run_query(view, "SELECT time FROM t WHERE state = 'paid'")

@@ -1,0 +1,100 @@
+"""Describes the fields of a model to the node, so that SQL reads a row as the typed table does.
+
+storage/query/modeled.py has the meaning of each item of a description.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from functools import lru_cache
+from types import NoneType
+from typing import Any, NamedTuple, get_origin
+
+from neumann.client.typed import convert, evolution, schema, search
+from neumann.errors import BadInput
+from neumann.format.command import pack_value
+from neumann.format.sort_keys import DATETIME, DECIMAL, PLAIN
+from neumann.storage.store.stored_types import WHOLE_VALUE
+
+
+class _Description(NamedTuple):
+    kind: str
+    aliases: tuple[str, ...]
+    packed_default: bytes | None
+    is_computed: bool
+
+
+@lru_cache(schema.CACHED_MAX)
+def describe(model: Any) -> Mapping[str, tuple[object, ...]]:
+    """Return the description of each stored field, by the name under which SQL sees it."""
+    if schema.is_root_model(model):
+        kind = _kind(model, schema.fields(model)["root"])
+        return {WHOLE_VALUE: tuple(_Description(kind, (), None, is_computed=False))}
+    stored = (field for field in schema.fields(model).values() if field.is_stored)
+    return {field.name: tuple(_describe_field(model, field)) for field in stored}
+
+
+def _describe_field(model: Any, field: schema.Field) -> _Description:
+    aliases = tuple(str(path[0]) for path in field.aliases if len(path) == 1)
+    computed = _Description(_kind(model, field), aliases, None, is_computed=True)
+    if len(aliases) < len(field.aliases):  # The node follows no path into a nested value.
+        return computed
+
+    # An unknown factory is not called, because it may have side effects, or need the other fields.
+    declared = getattr(model, "__pydantic_fields__", {}).get(field.name)
+    if field.factory is not None and field.factory in evolution.CONSTANT_FACTORIES:
+        default: Any = field.factory()
+    elif field.factory or getattr(declared, "default_factory", None):
+        return computed
+    else:
+        default = field.default
+
+    if default is None or default is dataclasses.MISSING:
+        return computed._replace(is_computed=False)
+    if search.has_serializer(model, field):
+        return computed
+    try:
+        return computed._replace(packed_default=pack_value(convert.dump_part(default)), is_computed=False)
+    except (TypeError, ValueError, OverflowError, BadInput):  # The default has no stored form.
+        return computed
+
+
+def _kind(model: Any, field: schema.Field) -> str:
+    """Return what the texts in a field stand for, or "" if the model leaves that open."""
+    if search.has_serializer(model, field):
+        return ""
+    classes = [cls for cls in search.classes_of(field.annotation) if cls is not NoneType]
+    others = [cls for cls in classes if cls not in (int, float)]
+    kinds = {search.kind_of(cls) for cls in others}
+    if kinds == {DECIMAL}:  # It may be in a union with other numbers.
+        return DECIMAL
+
+    # A text in a field of numbers was written by another model.
+    if len(others) < len(classes) or bool in classes or _may_hold_decimal(field):
+        return ""
+    return DATETIME if kinds == {DATETIME} else PLAIN
+
+
+def _may_hold_decimal(outer: schema.Field) -> bool:
+    """Return whether a field may have a Decimal at any depth, which includes a type that is not known."""
+    pending = [outer]
+    seen = set()
+    while pending:
+        field = pending.pop()
+        if field.is_untyped:
+            return True
+        for part in schema.parts(field.annotation):
+            cls = get_origin(part) or part
+            if not isinstance(cls, type) or cls is NoneType or cls in seen:
+                continue
+            seen.add(cls)
+
+            inner = schema.fields(cls).values()
+            pending += inner
+            is_scalar = not inner and get_origin(part) is None
+            if is_scalar and any(
+                search.kind_of(value) in (None, DECIMAL) for value in search.classes_of(cls)
+            ):
+                return True
+    return False

@@ -1,0 +1,180 @@
+"""Refuses a statement whose result depends on whether a text, such as "9.50", is a number.
+
+Without a model, nothing says whether that is a price or a version. So a statement that may have compared such
+a text runs again, with the field as numbers. If the result is the same, it is right in both meanings. That
+test covers a field of mixed types, and a field of floats that meets a text, as in `price = '5'`.
+
+The number 9.5 has lost its last zero, which changes the result of LIKE or of DISTINCT. That is no ambiguity,
+so it is also enough if the numbers give the same result as their own texts do, in a third run.
+
+The caller always gets the result of the first run, in which every value is as it is stored.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from neumann.errors import BadInput
+from neumann.storage.query.affinity import Affinity
+from neumann.storage.query.columns import Interrupt, SqlValue, cell, column_of, fold_of, quoted
+from neumann.storage.query.spelling import names_in, words_of
+from neumann.storage.query.usage import Bindings, Usage, Use
+from neumann.storage.store.stored_types import INTEGER, REAL, TEXT
+
+_WHOLE = r"-?[0-9]{1,60}+"
+_EXPONENT = r"E[-+][0-9]{1,3}"
+_ANY = rf"{_WHOLE}(?:\.[0-9]{{1,60}}+)?(?:{_EXPONENT})?"
+_FRACTIONAL = rf"{_WHOLE}(?:\.[0-9]{{1,60}}+(?:{_EXPONENT})?|{_EXPONENT})"
+_NUMBER = re.compile(_ANY)
+_QUOTED_NUMBER = re.compile(rf'"({_ANY})"(?=[],}}])')
+_INTEGER_CHARS_MAX = 18
+
+Rows = Sequence[tuple[SqlValue, ...]]
+
+
+_IN_TEXT = re.compile(_FRACTIONAL), _NUMBER
+_IN_JSON = re.compile(rf'"{_FRACTIONAL}"[],}}]'), re.compile(rf'(?::"{_ANY}|"{_FRACTIONAL})"[],}}]')
+"""The patterns without and with whole numbers. Those in a list never count: they are usually keys of rows."""
+
+
+class Watch:
+    """Looks for the text of a number in the cells of a field, which no model explains.
+
+    Attributes:
+        uses: What the statement does with the field.
+        may_compare_text: Whether those uses could tell a text from its number.
+        has_number_text: Whether they have met such a text.
+    """
+
+    def __init__(self, table: str, field: str, affinity: Affinity, usage: Usage) -> None:
+        self.table = table
+        self.field = field
+        self.affinity = affinity
+        self.uses = usage.of(fold_of(field))
+        self.may_compare_text = not self.uses <= {Use.GROUPED, Use.WITH_TEXT}
+        self.has_number_text = False
+
+        # Ids and postcodes are common, and must not cost a second run where their size cannot matter.
+        self._in_text = _IN_TEXT[usage.may_compare_as_number].fullmatch
+        self._in_json = _IN_JSON[usage.may_compare_as_number].search
+
+    def cell(self, value: Any) -> SqlValue:
+        """Convert a value as `columns.cell` does, and note whether it has the text of a number."""
+        # HOT PATH: texts and floats need no further call.
+        if type(value) is str:
+            if not self.has_number_text and self._in_text(value):
+                self.has_number_text = True
+            return value
+        if type(value) is float or (type(value) is int and value < 2**63):
+            return value
+
+        shown = cell(value)
+        if type(shown) is str and not self.has_number_text and self._in_json(shown):
+            self.has_number_text = True
+        return shown
+
+    def is_suspect(self, floats_may_meet_text: bool) -> bool:
+        """Return whether the cells that were read make a second run necessary."""
+        types = self.affinity.stored_types
+        if self.has_number_text:
+            return True
+        if TEXT in types:
+            return not types.isdisjoint((INTEGER, REAL))
+        return REAL in types and floats_may_meet_text and not self.uses <= {Use.GROUPED, Use.WITH_NUMBER}
+
+
+class Reading(NamedTuple):
+    """How a run reads the texts of numbers. By default, they stay as they are stored.
+
+    Attributes:
+        fields: The tables and fields in which such a text becomes a number.
+        given: The texts that the statement itself has, as in `zip >= '10115'`. They are meant as text.
+        as_text: Whether each number becomes a text again, in its shortest spelling.
+    """
+
+    fields: Collection[tuple[str, str]] = ()
+    given: Collection[str] = ()
+    as_text: bool = False
+
+    def cell(self, value: Any) -> SqlValue:
+        """Convert a value as `columns.cell` does, and replace the text of a number, also inside JSON."""
+        text = cell(value)
+        if type(text) is not str or text in self.given:
+            return text
+        if text.startswith(("[", "{")):
+            return _QUOTED_NUMBER.sub(lambda found: json.dumps(self.cell(found[1])), text)
+        if not _NUMBER.fullmatch(text):
+            return text
+
+        is_integer = len(text) <= _INTEGER_CHARS_MAX and text.lstrip("-").isdecimal()
+        number = int(text) if is_integer else float(text)
+        return str(number) if self.as_text else number
+
+
+def refuse_if_ambiguous(
+    sql: str,
+    bindings: Bindings,
+    usage: Usage,
+    *,
+    rows: Rows,
+    watches: Sequence[Watch],
+    run: Callable[[Reading], Rows],
+    check: Interrupt,
+) -> None:
+    """Raise BadInput if the statement has another result in another reading.
+
+    `rows` and `watches` are from its first run, and `run` repeats it.
+    """
+    if not watches:
+        return
+    values = bindings.values() if isinstance(bindings, Mapping) else bindings
+    given = {text for text in (*names_in(sql), *values) if isinstance(text, str) and _NUMBER.fullmatch(text)}
+    suspects = _suspects(watches, usage, has_given_text=bool(given))
+    if not suspects:
+        return
+    words = {word for word, _ in words_of(sql)}
+    if "random" in words or "randomblob" in words:  # No two runs would agree.
+        return
+
+    def comparable(rows: Rows) -> object:
+        converted = [tuple(map(Reading().cell, row)) for row in rows]
+        return converted if "order" in words else Counter(converted)
+
+    def outcome(reread: Sequence[Watch], as_text: bool = False) -> object:
+        fields = {(watch.table, watch.field) for watch in reread}
+        try:
+            return comparable(run(Reading(fields, given, as_text)))
+        except BadInput as error:  # Too many rows, for example, are a different result too.
+            check()  # But the end of the time limit is not.
+            return error.message
+
+    def differs(reread: Sequence[Watch]) -> bool:
+        as_numbers = outcome(reread)
+        return as_numbers != stored and as_numbers != outcome(reread, as_text=True)
+
+    # In `a < 5 AND b < 5`, the first run never reads `b` if `a` is text. So other fields are converted too.
+    stored = comparable(rows)
+    if not differs([*suspects, *(watch for watch in watches if watch.may_compare_text)]):
+        return
+    if outcome([]) != stored:  # It is the clock that changes the result.
+        return
+
+    blamed = next((watch for watch in suspects[:-1] if differs([watch])), suspects[-1])
+    column = quoted(column_of(blamed.field))
+    raise BadInput(
+        f"the result depends on whether the field {blamed.field} of {blamed.table} is compared as text or as "
+        "numbers",
+        remedy=f"write CAST({column} AS REAL) or CAST({column} AS TEXT); "
+        "for a nested value, put the CAST around json_extract",
+    )
+
+
+def _suspects(watches: Sequence[Watch], usage: Usage, *, has_given_text: bool) -> list[Watch]:
+    """Return the fields that make a second run necessary."""
+    has_text_field = any(TEXT in watch.affinity.stored_types and Use.OTHER in watch.uses for watch in watches)
+    has_text = has_given_text or has_text_field or usage.makes_text or Use.OTHER in usage.of("key")
+    return [watch for watch in watches if watch.is_suspect(floats_may_meet_text=has_text)]

@@ -1,0 +1,173 @@
+"""Shows the Decimal fields of a model to SQLite as floats, and turns selected ones back into their text.
+
+Floats keep the order and the equality of all *short* decimals, which have up to 15 digits. A *long* decimal
+gets a float that no short one has, on the correct side of its short neighbours. A statement is refused if two
+different long ones need the same float.
+
+The columns are REAL. A NUMERIC one would hold 250.00 as an integer, and `total / 4` would be 62.
+"""
+
+from __future__ import annotations
+
+import math
+from decimal import Context, Decimal
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from neumann.errors import BadInput, TooLarge
+from neumann.storage.query.columns import SqlValue
+
+if TYPE_CHECKING:
+    import apsw
+
+_SHORT_DIGITS = 15
+_EXACT = Context(prec=60, traps=[])
+_TEXTS_MAX = 250_000
+"""How many stored texts a map keeps. Each takes about 150 bytes."""
+_REMEDY = "leave that row or field out of the query; find and scan read it exactly"
+
+
+class Decimals:
+    """The Decimal columns of one run of a statement.
+
+    Attributes:
+        columns: Each column by its declared type, which is unique. SQLite reports that type for a column of
+            the result that only refers to the field.
+    """
+
+    def __init__(self) -> None:
+        self.columns: dict[str, DecimalColumn] = {}
+        self._long: dict[float, Any] = {}
+
+    def add_column(self) -> DecimalColumn:
+        column = DecimalColumn(f"REAL_{len(self.columns)}", self._long)
+        self.columns[column.declared] = column
+        return column
+
+    def replace_sums(self, connection: apsw.Connection) -> None:
+        """Make SUM, TOTAL and AVG add decimal digits, if the prepared statement has a Decimal column."""
+        if self.columns:
+            for name, function in (("sum", _Sum), ("total", _Total), ("avg", _Average)):
+                connection.create_window_function(name, partial(function, connection), 1)
+
+
+class DecimalColumn:
+    """Converts the values of one field.
+
+    Attributes:
+        declared: The type of the column, which has the affinity REAL.
+        is_selected: Whether the result shows the field, so that the spelling of its values must be kept.
+    """
+
+    def __init__(self, declared: str, long: dict[float, Any]) -> None:
+        self.declared = declared
+        self.is_selected = False
+        self._long = long  # the long decimals of all columns, by their floats
+        self._stored: dict[float, Any] = {}
+
+    def cell(self, value: Any) -> float | None:
+        """Return the float for a stored value. Raises BadInput if it is no number, or has no such float."""
+        if value is None:
+            return None
+
+        text = str(value)
+        try:
+            number = float(text)
+            # HOT PATH: most values are plainly short, and need no Decimal.
+            if len(text) > _SHORT_DIGITS or not 1e-15 < abs(number) < 1e15:
+                number = self._distinct_float(number, value)
+        except (ValueError, ArithmeticError):
+            raise BadInput(f"a row has {value!r:.40} in a Decimal field", remedy=_REMEDY) from None
+
+        if self.is_selected:
+            if len(self._stored) >= _TEXTS_MAX:
+                self._stored.clear()
+            self._stored[number] = value
+        return number
+
+    def stored(self, cell: SqlValue) -> SqlValue:
+        """Return a cell of the result as it was last read, or else as another text of the same value."""
+        if not isinstance(cell, float):
+            return cell
+        stored: SqlValue = self._stored.get(cell, self._long.get(cell))
+        return repr(cell) if stored is None else stored
+
+    def _distinct_float(self, nearest: float, value: Any) -> float:
+        """Return a float that stands for no other decimal, given the one that is `nearest` to the value."""
+        exact = Decimal(str(value))
+        short = Decimal(f"{nearest:.15g}")
+        # Such a value could pass for a nearby integer.
+        if abs(nearest) >= 2**53 and exact != Decimal.from_float(nearest):
+            raise BadInput(f"the Decimal {value!s:.40} is too large for SQL", remedy=_REMEDY)
+        if exact.is_nan() or exact == short:
+            return nearest
+
+        number = nearest
+        if number == float(short):
+            number = math.nextafter(number, math.inf if exact > short else -math.inf)
+
+        other = self._long.setdefault(number, value)
+        if Decimal(str(other)) != exact:
+            message = f"SQL cannot tell the Decimals {other!s:.40} and {value!s:.40} apart"
+            raise BadInput(message, remedy=_REMEDY)
+        if len(self._long) > _TEXTS_MAX:
+            message = f"the query reads more than {_TEXTS_MAX} Decimals of over {_SHORT_DIGITS} digits"
+            raise TooLarge(message, remedy=_REMEDY)
+        return number
+
+
+def operands_as_stored(operands: set[SqlValue]) -> set[SqlValue]:
+    """Return the texts by which an index finds these operands, or none if one may be a long decimal."""
+    texts = [str(operand) for operand in operands]
+    return set(texts) if all(len(text) <= _SHORT_DIGITS for text in texts) else set()
+
+
+class _Sum:
+    """SUM over the first 15 digits of each float, so that 0.10 + 0.20 - 0.30 is 0. apsw calls the methods."""
+
+    def __init__(self, connection: apsw.Connection) -> None:
+        self._connection = connection
+        self._sum = Decimal(0)
+        self._count = 0
+        self._float_count = 0
+
+    def step(self, value: Any, sign: int = 1) -> None:
+        """Add a value."""
+        if value is None:
+            return
+        if isinstance(value, str | bytes):
+            value = self._connection.execute("SELECT ? + 0", (value,)).get  # as SQLite converts it
+
+        self._count += sign
+        if isinstance(value, float):
+            self._float_count += sign
+            self._sum = _EXACT.add(self._sum, Decimal(f"{sign * value:.15g}"))
+        else:
+            self._sum = _EXACT.add(self._sum, sign * value)
+
+    def inverse(self, value: Any) -> None:
+        """Remove a value that has left the window."""
+        self.step(value, sign=-1)
+
+    def value(self) -> float | None:
+        """Return the result so far. As in SQLite, a sum of only integers is an integer."""
+        if not self._count:
+            return None
+        if self._float_count or not self._sum.is_finite():
+            return float(self._sum)
+        if not -(2**63) <= self._sum < 2**63:
+            raise BadInput("SQL: integer overflow")
+        return int(self._sum)
+
+    def final(self) -> float | None:
+        return self.value()
+
+
+class _Total(_Sum):
+    def value(self) -> float:
+        return float(self._sum)
+
+
+class _Average(_Sum):
+    def value(self) -> float | None:
+        return float(_EXACT.divide(self._sum, self._count)) if self._count else None

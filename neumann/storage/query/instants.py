@@ -1,0 +1,135 @@
+"""Compares times by the instants that they name, in the column `time` and the datetime fields of a model.
+
+Those columns hold their stored text, and have a *collation*, a function by which SQLite compares texts. The
+collation of a column does not pass through a function, CASE or a subquery, so `MAX(at) > '...'` would compare
+plain text. A collation that the statement spells does pass, and `collate` inserts it at those places.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Collection
+from datetime import UTC, datetime
+from functools import lru_cache
+from itertools import chain, pairwise
+
+from neumann.storage.query.columns import fold
+from neumann.storage.query.spelling import names_in, words_of
+
+COLLATION = "NEUMANN_INSTANT"
+COLLATE = f"/*\ue002*/COLLATE {COLLATION}/**/"
+"""The SQL comments set it apart from the user's text, so that it can be removed from a column's name."""
+
+_TIME = re.compile(r"\d{4}-\d\d-\d\d(?:[T ][\d:]++(?:[.,](?P<fraction>\d++))?[-+\d:Z]*+)?")
+_TIME_CHARS_MAX = 64
+_PASSING = frozenset(
+    {"min", "max", "coalesce", "ifnull", "nullif", "iif", "if", "datetime"}
+    | {"lag", "lead", "first_value", "last_value", "nth_value"}
+)
+"""The functions that return the time which they get."""
+_CLAUSES = frozenset({"select", "from", "where", "group", "having", "order", "limit"})
+_BEFORE_AN_OPERAND = frozenset(
+    {"select", "distinct", "where", "having", "on", "by", "and", "or", "not", "between"}
+    | {"when", "then", "else", "<", ">", "="}
+)
+
+
+def compare(left: str, right: str) -> int:
+    """Compare two texts by their instants. As in SQLite, a time without a zone is in UTC."""
+    # HOT PATH: two times in UTC that have the same form compare as text.
+    if len(left) != len(right) or not left[-1:] == right[-1:] == "Z" or left[10:11] != right[10:11]:
+        left = _in_utc(left) if len(left) <= _TIME_CHARS_MAX else left
+        right = _in_utc(right) if len(right) <= _TIME_CHARS_MAX else right
+    return (left > right) - (left < right)
+
+
+@lru_cache(maxsize=16_384)
+def _in_utc(text: str) -> str:
+    """Return a time in the form of the column `time`, and any other text unchanged."""
+    match = _TIME.fullmatch(text)
+    if not match:
+        return text
+    try:
+        parsed = datetime.fromisoformat(text)
+        if parsed.tzinfo:
+            parsed = parsed.astimezone(UTC)
+    except (ValueError, OverflowError):
+        return text
+    return f"{parsed.isoformat()[:19]}.{match['fraction'] or '':0<9}Z"  # A datetime has no nanoseconds.
+
+
+@dataclasses.dataclass(slots=True)
+class _Group:
+    """The statement, or a pair of parentheses in it, as far as it has been read.
+
+    Attributes:
+        opener: The word before the parentheses, such as the name of a function.
+        clause: The keyword of the current clause.
+        is_operand: Whether a subquery here stands for a value, and not for a table or a list.
+        has_time: Whether the current result column, or else the group, mentions a time.
+        columns: For a subquery, `has_time` of each result column that has ended.
+    """
+
+    opener: str = ""
+    clause: str = ""
+    is_operand: bool = False
+    has_time: bool = False
+    columns: list[bool] | None = None
+
+
+def collate(sql: str, columns: Collection[str]) -> str:
+    """Insert COLLATE wherever one of these folded columns, or an alias of it, would lose its collation."""
+    names = set(columns)
+    if names.isdisjoint(map(fold, names_in(sql))):
+        return sql
+
+    _find_offsets(sql, names)  # An alias can be used before its definition, so collect the aliases first.
+    offsets = _find_offsets(sql, names)
+    return COLLATE.join(sql[start:end] for start, end in pairwise([0, *offsets, len(sql)]))
+
+
+def _find_offsets(sql: str, names: set[str]) -> list[int]:
+    """Return the ascending offsets that need COLLATE, and add the aliases of times to `names`."""
+    offsets = []
+    groups = [_Group()]
+    before = ""
+    for (word, end), (after, _) in pairwise(chain(words_of(sql), [("", 0)])):
+        group = groups[-1]
+        if word == "(":
+            is_listed = before == "," and group.clause != "from"
+            is_argument = before == "(" and group.opener in _PASSING
+            groups.append(
+                _Group(before, group.clause, before in _BEFORE_AN_OPERAND or is_listed or is_argument)
+            )
+        elif word == ")" and len(groups) > 1:
+            groups.pop()
+            is_time = group.has_time if group.columns is None else group.columns == [True]
+            groups[-1].has_time |= is_time
+            if group.columns == [True] and group.is_operand:
+                offsets.append(end)
+        elif word == "select" and group.columns is None:
+            group.clause, group.columns = word, []
+        elif word in _CLAUSES or word == ",":
+            if group.clause == "select" and group.columns is not None:
+                group.columns.append(group.has_time)
+                group.has_time = False
+            if word != ",":
+                group.clause = word
+        elif _name(word) in names and after not in ("(", "."):
+            group.has_time = True
+            is_argument = group.opener in _PASSING and group.columns is None and after in (",", ")")
+            is_case_result = after in ("when", "else", "end")
+            if is_argument or is_case_result:
+                offsets.append(end)
+        elif group.has_time and group.clause == "select" and after in (",", "from"):
+            is_alias = before in ("as", ")", "end") or _name(before) in names
+            if is_alias and word != "end":
+                names.add(_name(word))
+        before = word
+    return offsets
+
+
+def _name(word: str) -> str:
+    """Return a word without the quotes of a name, and folded."""
+    return fold(word[1:-1]) if word.startswith(('"', "`", "[")) else word

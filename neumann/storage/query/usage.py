@@ -1,0 +1,266 @@
+"""Tells coarsely how a statement uses a column, from the words next to each mention of its name.
+
+ambiguity.py asks this, to save the second run of a statement that cannot depend on a field's type. A use that
+is not recognized counts as OTHER, which costs only that run. Names are *folded*, and qualifiers are ignored.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from enum import Enum, auto
+
+from neumann.storage.query.columns import fold
+from neumann.storage.query.spelling import names_in, words_of
+
+Bindings = Sequence[object] | Mapping[str, object]
+
+_ARITHMETIC = frozenset("+-*/%")
+_CONVERTING = frozenset(
+    {"cast", "count", "sum", "total", "avg", "round", "abs"}
+    | {"typeof", "length", "substr", "instr", "lower", "upper", "trim", "replace"}
+)
+"""The functions that settle the type of their first argument."""
+_MAKING_TEXT = frozenset(
+    {"||", "text", "printf", "format", "strftime", "substr", "lower", "upper", "trim", "replace"}
+)
+_PADDING = [""] * 4
+"""Surrounds the terms, so that looking at the neighbours needs no bounds checks."""
+
+_DIGITS = re.compile(r"(?<= )(?:\. )?\d(?: [\d.])*+(?: e\d+| x[\da-f]+)?(?= )")
+_PARAMETER = re.compile(r"(?<= )(?:\?(?: #(?P<number>\d{1,9}))?|[:@$](?P<name>\w+))(?= )")
+_JSON_TABLE = re.compile(r" (json_each|json_tree) \((?:[^()]|\([^()]*+\))*+\)(?: as)? (\S+)")
+_REWRITES = [
+    (re.compile(rf"(?<= )(?:{pattern})(?= )"), replacement)
+    for pattern, replacement in (
+        (r"- >(?: >)?", "->"),
+        (r"\| \|", "||"),
+        (r"< <|> >", "*"),
+        (r"< >|[!=] =|is(?: not)?(?: distinct from)?", "="),
+        (r"[<>](?: =)?", "<"),
+        (r"not (in|between|like|glob)", r"\1"),
+        (r"(?:\S++ \. )++(\S+)", r"\1"),
+        (r"([=<(,]|between|and) [-+] (#\S*)", r"\1 \2"),
+    )
+]
+"""Give each class of operators one spelling, and drop qualifiers and the signs of numbers."""
+
+
+class Use(Enum):
+    """What one mention does with a column. A mention that only shows or converts it has no Use."""
+
+    GROUPED = auto()
+    """Equal values are merged, by GROUP BY or DISTINCT."""
+    WITH_TEXT = auto()
+    """It is tested for equality with a text."""
+    WITH_NUMBER = auto()
+    """It is compared with a number, or with its own values."""
+    OTHER = auto()
+
+
+class Usage:
+    """The uses of the columns in one statement, which it reads as simplified *terms* (see `_terms_of`).
+
+    Attributes:
+        may_compare_as_number: Whether the statement orders, compares by size, takes MIN or MAX, or has both
+            an equality and a number.
+        makes_text: Whether it has a function or an operator that returns text.
+    """
+
+    def __init__(self, sql: str, bindings: Bindings) -> None:
+        self._terms = terms = [*_PADDING, *_terms_of(sql, bindings), *_PADDING]
+        self._positions = defaultdict[str, list[int]](list)
+        for at, term in enumerate(terms):
+            if term[:1].isalpha() or term[:1] in ("_", '"') or not term.isascii():
+                self._positions[term].append(at)
+
+        words = set(terms)
+        has_number = any(
+            _is_number(term) and terms[at - 1] not in ("limit", "offset", "by")
+            for at, term in enumerate(terms)
+        )
+        has_equality = not words.isdisjoint(("=", "in", "case", "nullif"))
+        compares_size = not words.isdisjoint(("order", "<", "between", "min", "max"))
+        self.may_compare_as_number = compares_size or (has_equality and has_number)
+        self.makes_text = not words.isdisjoint(_MAKING_TEXT)
+
+        self._known: dict[int, Use | None] = {}  # by the position of a mention
+        self._of_unnamed: set[Use] = {Use.OTHER} if "natural" in words else set()
+        self._read_result_columns()
+        for at in self._positions["group"]:
+            self._known.update(dict.fromkeys(self._plain_list(at + 2), Use.GROUPED))
+
+    def of(self, column: str) -> set[Use]:
+        """Return the uses of a folded column, including those through a `*`."""
+        uses = (self._known[at] if at in self._known else self._use_at(at) for at in self._mentions(column))
+        return self._of_unnamed | {use for use in uses if use}
+
+    def needs_value(self, column: str) -> bool:
+        """Return whether the statement names a column, other than to replace its NULL."""
+        calls = (self._terms[at - 2 : at] for at in self._mentions(column))
+        return any(call not in (["coalesce", "("], ["ifnull", "("]) for call in calls)
+
+    def compares_key_with_number(self) -> bool:
+        """Return whether `key`, or an alias of it, is compared by size with a number."""
+        terms = self._terms
+        mentions = self._mentions("key")
+        if any(terms[at - 2 : at] == [")", "as"] for at in mentions):
+            return False  # The name stands for a computed column, as after CAST(key AS INTEGER) AS key.
+
+        selected = (at for at in mentions if terms[at - 1] != "(" and terms[at - 1] not in _ARITHMETIC)
+        aliases = {terms[at + 2] for at in selected if terms[at + 1] == "as"}
+        for at in (*mentions, *(at for alias in aliases for at in self._positions[alias])):
+            if not _ARITHMETIC.isdisjoint((terms[at - 1], terms[at + 1])):
+                continue
+            bounds = [terms[at - 2]] if terms[at - 1] in ("<", "between") else []
+            if terms[at + 1] in ("<", "between"):
+                bounds.append(terms[at + 3] if terms[at + 2] == "(" else terms[at + 2])
+            if terms[at + 1] == "between" and terms[at + 3] == "and":
+                bounds.append(terms[at + 4])
+            if any(map(_is_number, bounds)):
+                return True
+        return False
+
+    def _mentions(self, column: str) -> list[int]:
+        return self._positions[column] + self._positions[_quoted(column)]
+
+    def _use_at(self, at: int) -> Use | None:
+        """Classify a mention by its neighbours."""
+        second_before, before, _, after, second_after, third_after = self._terms[at - 2 : at + 4]
+        function = second_before if before == "(" and after in (")", ",", "as") else ""
+
+        # The name is that of a function or a new alias, or its value is converted. A unary + does not.
+        if after == "(" or before == "as" or function in _CONVERTING:
+            return None
+        if after in _ARITHMETIC or after in ("||", "like", "glob", "isnull", "notnull"):
+            return None
+        if before in ("-", "*", "/", "%", "||") and after != "->":
+            return None
+        if (after, second_after) == ("=", "null"):
+            return None
+
+        # It is compared with a constant or a key.
+        if after == "=" and second_after in ("TEXT", "key") and third_after not in _ARITHMETIC:
+            return Use.WITH_TEXT
+        if before == "=" and second_before in ("TEXT", "key") and after != "->":
+            return Use.WITH_TEXT
+        if (after, second_after) == ("in", "(") and {self._terms[n] for n in self._plain_list(at + 3)} == {
+            "TEXT"
+        }:
+            return Use.WITH_TEXT
+        if after in ("=", "<") and _is_number(second_after) and third_after != "||":
+            return Use.WITH_NUMBER
+        if after == "between" and _is_number(second_after) and _is_number(self._terms[at + 4]):
+            return Use.WITH_NUMBER
+
+        # It is compared with its own values, or passes through a function that drops its affinity.
+        is_sorted = before in ("by", ",") and after in ("asc", "desc", "limit", ";", "")
+        if is_sorted or function in ("min", "max", "coalesce", "ifnull"):
+            return Use.WITH_NUMBER
+        return Use.OTHER
+
+    def _plain_list(self, start: int) -> list[int]:
+        """Return the positions in a list of single terms, or none if the list has a longer item."""
+        terms = self._terms
+        last = start
+        while terms[last + 1] == ",":
+            last += 2
+        is_whole = terms[last + 1] in (")", ";", "", "having", "order", "limit")
+        return list(range(start, last + 1, 2)) if is_whole else []
+
+    def _read_result_columns(self) -> None:
+        """Record the uses of `*`, and of the result columns that are plain names."""
+        terms = self._terms
+        selects = self._positions["select"]
+        has_star = any(
+            term == "*" and terms[at - 1] in ("select", "distinct", "all", ",")
+            for at, term in enumerate(terms)
+        )
+        if len(selects) != 1 or terms[len(_PADDING)] != "select":  # Another query may use any result column.
+            if has_star:
+                self._of_unnamed.add(Use.OTHER)
+            return
+
+        # ORDER BY and GROUP BY can refer to a result column by its number.
+        order_at = min(self._positions["order"], default=len(terms))
+        sorted_numbers = {
+            terms[at] for at in range(order_at, len(terms)) if terms[at - 1] in ("by", ",", "(")
+        }
+        is_distinct = terms[selects[0] + 1] == "distinct"
+        plain_use = Use.GROUPED if is_distinct or self._positions["group"] else None
+        if has_star and any(map(_is_number, sorted_numbers)):
+            self._of_unnamed.add(Use.OTHER)
+        elif has_star and plain_use:
+            self._of_unnamed.add(plain_use)
+
+        for number, (at, item) in enumerate(self._items(selects[0] + 1 + is_distinct), 1):
+            has_unused_alias = len(item) == 3 and item[1] == "as" and len(self._mentions(_bare(item[2]))) == 1
+            if len(item) == 1 or has_unused_alias:
+                self._known[at] = Use.WITH_NUMBER if f"#{number}" in sorted_numbers else plain_use
+
+    def _items(self, start: int) -> Iterator[tuple[int, list[str]]]:
+        """Yield the position and the terms of each result column, from the first one at `start`."""
+        depth = 0
+        for at, term in enumerate(self._terms[start:], start):
+            depth += (term == "(") - (term == ")")
+            if not depth and term in (",", "from"):
+                yield start, self._terms[start:at]
+                if term == "from":
+                    return
+                start = at + 1
+
+
+def _terms_of(sql: str, bindings: Bindings) -> list[str]:
+    """Return the words of a statement in a simpler form.
+
+    A text is TEXT, and a number begins with #, also as the value of a parameter. Each equality or inequality
+    is `=`, and each comparison by size is `<`. So `t.a >= ? OR b != 'x'` with 5 gives `a < # or b = TEXT`.
+    """
+    count = 0
+
+    def parameter(match: re.Match[str]) -> str:
+        nonlocal count
+        number = int(match["number"] or count + 1)
+        count = max(count, number)
+        if isinstance(bindings, Mapping):
+            value = bindings.get(match["name"] or str(number))
+        else:
+            value = bindings[number - 1] if 0 < number <= len(bindings) else None
+        if isinstance(value, str):
+            return "TEXT"
+        return "#" if isinstance(value, int | float) else "?"
+
+    text = f" {' '.join(_without_quotes(word) for word, _ in words_of(sql))} "
+    text = _DIGITS.sub(lambda match: "#" + match[0].replace(" ", ""), text)
+    text = _PARAMETER.sub(parameter, text)
+
+    # The column `key` of json_each is not that of a table.
+    json_tables = {name for names in _JSON_TABLE.findall(text) for name in names}
+    if json_tables:
+        text = re.sub(r"(?<= )(\S++) \. key(?= )", lambda key: "?" if key[1] in json_tables else key[0], text)
+
+    for pattern, replacement in _REWRITES:
+        text = pattern.sub(replacement, text)
+    return text.strip(" ").split(" ")
+
+
+def _without_quotes(word: str) -> str:
+    if word.startswith("'"):
+        return "TEXT"
+    if word.startswith(('"', "`", "[")):
+        return _quoted(fold(next(names_in(word), "")))
+    return word
+
+
+def _quoted(name: str) -> str:
+    """Return the term for a name in quotes, which has no space and differs from every keyword."""
+    return '"' + name.encode().hex()
+
+
+def _bare(term: str) -> str:
+    return bytes.fromhex(term[1:]).decode() if term.startswith('"') else term
+
+
+def _is_number(term: str) -> bool:
+    return term.startswith("#") or term in ("true", "false")

@@ -1,0 +1,173 @@
+"""A statement is refused if its result depends on whether a text is a number, and no model says which.
+
+Bug: such statements returned wrong rows, at best with a warning. A total of "9.50" was above 100.
+"""
+
+import pytest
+
+from neumann.errors import BadInput, TooLarge
+from neumann.format.command import pack_value, row_key
+from neumann.format.sort_keys import PLAIN
+from neumann.storage.query import statement
+from neumann.storage.query.lookup import IndexCopy
+from neumann.storage.query.modeled import Modeled
+from neumann.storage.store.view import View
+from tests.support.query_state import index_of, rows_of, run_query, run_with
+
+PRICES = ("9.50", "250.00", None, "1000.00")
+IDS = ("70174", "9", None, "1")
+MIXED = (1, "1", "2", 0)
+FLOATS = (1.0, 2.5, None)
+
+
+def posts_with(values):
+    """Return a view whose table "posts" has these values in the field `a`, and the same reversed in `b`.
+
+    The table "users" has the keys "0" to "2", each with its key as the text field "name".
+    """
+    pairs = zip(values, reversed(values), strict=True)
+    rows = {
+        row_key("posts", f"p{n}"): {"a": a, "b": b, "items": [{"a": a}]} for n, (a, b) in enumerate(pairs)
+    }
+    rows |= {row_key("users", str(n)): {"name": str(n)} for n in range(3)}
+    return View({row: (pack_value(value), 1, 1) for row, value in rows.items()}, (), ())
+
+
+@pytest.fixture
+def runs(monkeypatch):
+    """A list that gets an item for each run of a statement, apart from restarts."""
+    made = []
+    run = statement._run
+    monkeypatch.setattr(statement, "_run", lambda *arguments: made.append(1) or run(*arguments))
+    return made
+
+
+@pytest.mark.parametrize("has_index", [False, True])
+@pytest.mark.parametrize(
+    ("values", "sql", "params"),
+    [
+        (PRICES, "SELECT key FROM posts WHERE a > 100", ()),
+        (PRICES, "SELECT key FROM posts WHERE a = ?", [9.5]),
+        (PRICES, "SELECT key FROM posts WHERE a > '100'", ()),
+        (PRICES, "SELECT key FROM posts WHERE coalesce(a, 0) > 100", ()),
+        (PRICES, "SELECT key FROM posts GROUP BY key HAVING max(a) > 100", ()),
+        (PRICES, "SELECT max(a) FROM posts", ()),
+        (PRICES, "SELECT a FROM posts ORDER BY 1", ()),
+        (PRICES, 'SELECT "A" AS "the price" FROM posts ORDER BY "the price"', ()),
+        (PRICES, "SELECT * FROM posts ORDER BY 4", ()),
+        (PRICES, "WITH p(k, r, t, x, y, z) AS (SELECT * FROM posts) SELECT k FROM p WHERE x > 100", ()),
+        (PRICES, "SELECT key FROM posts WHERE a < 100 AND b > 0 AND b < 5000", ()),
+        (PRICES, "SELECT key FROM posts WHERE items ->> '$[0].a' > 100", ()),
+        (PRICES, "SELECT 1 FROM posts, json_each(items) i WHERE json_extract(i.value, '$.a') > 100", ()),
+        (IDS, "SELECT 1 FROM posts WHERE a = 70174", ()),
+        (IDS, "SELECT 1 FROM posts WHERE a NOT IN (-1, 9)", ()),
+        (IDS, "SELECT 1 FROM (SELECT * FROM posts) WHERE a = :n", {"n": 9}),
+        (IDS, "SELECT key FROM posts WHERE CASE a WHEN 9 THEN 'yes' END NOTNULL", ()),
+        (IDS, "SELECT 1 FROM posts WHERE a BETWEEN '1' AND '10'", ()),
+        (IDS, "SELECT key FROM posts ORDER BY a", ()),
+        (IDS, "SELECT max(a) FROM posts", ()),
+        (MIXED, "SELECT 1 FROM posts WHERE a = 1", ()),
+        (MIXED, "SELECT 1 FROM posts WHERE a = '1'", ()),
+        (MIXED, "SELECT 1 FROM posts JOIN users ON users.key = posts.a", ()),
+        (MIXED, "SELECT count(*) FROM posts GROUP BY a", ()),
+        (MIXED, "SELECT DISTINCT a FROM posts", ()),
+        (MIXED, "SELECT key FROM users WHERE key IN (SELECT a FROM posts)", ()),
+        (MIXED, "SELECT key FROM posts NATURAL JOIN (SELECT 1 AS a)", ()),
+        ((1, "unknown"), "SELECT 1 FROM posts WHERE a = '1'", ()),
+        (FLOATS, "SELECT 1 FROM posts WHERE a = '2.5'", ()),
+        (FLOATS, "SELECT 1 FROM posts WHERE ?2 > a AND ?1", [1, "2"]),
+        (FLOATS, "SELECT 1 FROM posts WHERE a IS NOT DISTINCT FROM lower(1)", ()),
+        (FLOATS, "SELECT 1 FROM posts WHERE a NOT BETWEEN 0.1 AND '2'", ()),
+        (FLOATS, "SELECT 1 FROM posts WHERE a NOT IN (SELECT key FROM users)", ()),
+        (FLOATS, "SELECT 1 FROM posts p JOIN users u ON p.a = u.key", ()),
+        (FLOATS, "SELECT 1 FROM posts p JOIN users u ON u.name = p.a", ()),
+        (FLOATS, "SELECT 1 FROM posts JOIN (SELECT key AS a FROM users) USING (a)", ()),
+    ],
+)
+def test_an_ambiguous_result_is_refused(values, sql, params, has_index):
+    view = posts_with(values)
+    indexes = [IndexCopy("posts", index_of(view, "posts", "a"), [])] if has_index else []
+
+    with pytest.raises(BadInput, match="CAST"):
+        run_with(view, sql, params, indexes=indexes)
+
+
+@pytest.mark.parametrize(
+    ("values", "sql", "params", "expected"),
+    [
+        (PRICES, "SELECT a FROM posts ORDER BY key LIMIT 1", (), [("9.50",)]),
+        (PRICES, "SELECT key FROM posts WHERE CAST(a AS REAL) > 500", (), [("p3",)]),
+        (PRICES, "SELECT max(CAST(a AS TEXT)), sum(a) FROM posts", (), [("9.50", 1259.5)]),
+        (PRICES, "SELECT key FROM posts WHERE a LIKE '%.50' OR a * 2 < 5", (), [("p0",)]),
+        (("1.1", "1.10"), "SELECT key FROM posts WHERE a = '1.10'", (), [("p1",)]),
+        (IDS, "SELECT a FROM posts WHERE a IN (?, '9') ORDER BY key", ["1"], [("9",), ("1",)]),
+        (IDS, "SELECT count(DISTINCT a) FROM posts LIMIT 5", (), [(3,)]),
+        (IDS, "SELECT p.key FROM posts p JOIN users u ON u.name = p.a", (), [("p3",)]),
+        (("10", "9", "9"), "SELECT a, count(*) FROM posts GROUP BY a ORDER BY 2", (), [("10", 1), ("9", 2)]),
+        (MIXED, "SELECT count(*) FROM posts WHERE CAST(a AS NUMERIC) = 1", (), [(2,)]),
+        (FLOATS, "SELECT a FROM posts WHERE a > 2 AND key > '1' ORDER BY a DESC", (), [(2.5,)]),
+    ],
+)
+def test_a_plain_statement_runs_once(runs, values, sql, params, expected):
+    assert rows_of(posts_with(values), sql, params) == expected
+    assert len(runs) == 1
+
+
+@pytest.mark.parametrize(
+    ("values", "sql", "expected"),
+    [
+        (("10115", "80331"), "SELECT a FROM posts ORDER BY a DESC", [("80331",), ("10115",)]),
+        (("1.1", "1.10"), "SELECT count(DISTINCT a) FROM posts", [(2,)]),
+        (PRICES, "SELECT key FROM posts WHERE CAST(items ->> '$[0].a' AS REAL) < 100", [("p0",)]),
+        (("5.5",), "SELECT a FROM posts ORDER BY a, random()", [("5.5",)]),
+    ],
+)
+def test_a_result_that_holds_in_both_meanings_is_returned_as_stored(values, sql, expected):
+    assert rows_of(posts_with(values), sql) == expected
+
+
+def test_a_text_field_of_a_model_is_not_ambiguous():
+    modeled = {"posts": {"a": Modeled(PLAIN)}}
+    assert run_with(posts_with(PRICES), "SELECT max(a) FROM posts", modeled=modeled).rows == [("9.50",)]
+
+
+def test_too_many_rows_in_the_second_run_are_another_result():
+    with pytest.raises(BadInput, match="CAST") as refusal:
+        run_query(posts_with(PRICES), "SELECT key FROM posts WHERE a < 500", rows_max=1)
+    assert not isinstance(refusal.value, TooLarge)
+
+
+@pytest.mark.parametrize(
+    ("sql", "params"),
+    [
+        ("SELECT count(*) FROM users WHERE key >= 100", ()),
+        ('SELECT count(*) FROM users u WHERE -1.5 < u."KEY"', ()),
+        ("SELECT count(*) FROM users WHERE key BETWEEN 5 AND 20", ()),
+        ("SELECT count(*) FROM users WHERE key NOT BETWEEN '5' AND 20", ()),
+        ("SELECT key FROM users WHERE name = ? AND key > ? ORDER BY key", ["1", 50]),
+        ("SELECT sum(:last >= key) FROM users", {"last": 50}),
+        ("SELECT key AS id FROM users WHERE id < (10)", ()),
+    ],
+)
+def test_a_key_is_not_compared_with_a_number_by_size(sql, params):
+    with pytest.raises(BadInput, match=r"CAST\(key"):
+        run_query(posts_with(IDS), sql, params)
+
+
+@pytest.mark.parametrize(
+    ("sql", "params", "expected"),
+    [
+        ("SELECT key FROM users WHERE key = 1 OR key <> 2 AND key IN (2, 10)", (), [("1",)]),
+        ("SELECT key FROM users WHERE key > ? ORDER BY key LIMIT ?", ["1", 5], [("2",)]),
+        (
+            "SELECT key FROM users WHERE CAST(key AS NUMERIC) > 1 AND 1 * key > 1 AND 1 < key + 0",
+            (),
+            [("2",)],
+        ),
+        ("SELECT key FROM (SELECT CAST(key AS NUMERIC) AS key FROM users) WHERE key > 1", (), [(2,)]),
+        ("SELECT u.key FROM users u, json_each('[5, 6]') i WHERE i.key > 0 AND u.key = 2", (), [("2",)]),
+        ("SELECT key FROM json_each('[5, 6]') WHERE key > 0", (), [(1,)]),
+    ],
+)
+def test_other_uses_of_a_key_stay(sql, params, expected):
+    assert rows_of(posts_with(IDS), sql, params) == expected
