@@ -19,10 +19,10 @@ import neumann.sync
 from neumann.cli.changes.undo_file import UndoFile
 from neumann.cli.http_client import Endpoint, is_unanswered
 from neumann.client.undo.revert import Revert
-from neumann.embedded import protection_note
 from neumann.env.lock import lock_holder
 from neumann.errors import BadInput, OutcomeUnknown, Unavailable
 from neumann.format.names import Paths
+from neumann.node.lifecycle import protection_note
 from neumann.offline.tools.journal import open_journal
 from neumann.progress import no_progress
 from neumann.server.connections import _Refusal

@@ -30,11 +30,11 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.search import client_writes
 from neumann.backup.data_directory.adopt import read_identity
 from neumann.backup.directory_verdict import DirectoryVerdict
-from neumann.embedded.leftover import compare, set_aside
 from neumann.embedded.options import config_of
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, Unavailable, WrongHistory, WrongKey
 from neumann.format.names import Paths
+from neumann.node.lifecycle.leftover import compare, set_aside
 from neumann.runtime import file_env
 from tests.embedded.driving import DAY_S, SHIFTED_CLOCK, keys
 from tests.support.apps import cluster_settings, node_pid

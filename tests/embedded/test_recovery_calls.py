@@ -189,7 +189,7 @@ def test_archive_stop_is_refused_while_protect_is_set(repo):
 @pytest.mark.parametrize("shared", [False, True])
 def test_archive_stop_ends_the_warning(shared, caplog):
     """Bug: the warning continued until an operator deleted two hidden files, and then until a restart."""
-    logger = "neumann.embedded.protection_note"
+    logger = "neumann.node.lifecycle.protection_note"
     with neumann.sync.open("data", shared=shared) as db:
         [warning] = warnings_in(caplog, logger)
         assert warning.index("pass protect") < warning.index("call archive_stop")

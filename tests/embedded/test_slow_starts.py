@@ -13,7 +13,7 @@ from random import Random
 
 import pytest
 
-from neumann.embedded.leftover import COMPARE_S
+from neumann.node.lifecycle.leftover import COMPARE_S
 from neumann.node.protection.rivals import Rivals
 from neumann.node.replica.archive.archiving import SHUTDOWN_S
 from tests.campaigns.instances.blocking import pause

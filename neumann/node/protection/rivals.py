@@ -34,7 +34,8 @@ from neumann.errors import NeumannError, Unavailable
 from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.status import Problem
-from neumann.node.protection import log_files, second_writer, seen_rivals
+from neumann.node.lifecycle import seen_rivals
+from neumann.node.protection import log_files, second_writer
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.hedging import Calls
 from neumann.node.protection.log_files import PAGE

@@ -13,7 +13,7 @@ from neumann.backup.archive import writer
 from neumann.backup.directory_verdict import COPY
 from neumann.env.loggers import get_logger
 from neumann.errors import NeumannError, WrongHistory
-from neumann.node.protection import seen_rivals
+from neumann.node.lifecycle import seen_rivals
 from neumann.node.protection.hedging import Calls
 from neumann.node.replica.replica import Replica
 from neumann.remedy import repository_options

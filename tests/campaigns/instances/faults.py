@@ -94,7 +94,9 @@ FAULTS = {
     "slow-link-revives-an-outdated-directory": Fault(
         seed=0,
         rules=("stale",),
-        patches=[_patch("embedded.leftover:_is_newest", "return timelines", "return True or timelines")],
+        patches=[
+            _patch("node.lifecycle.leftover:_is_newest", "return timelines", "return True or timelines")
+        ],
     ),
     "rolled-back-directory-is-served": Fault(
         seed=1,

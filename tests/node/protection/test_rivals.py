@@ -16,7 +16,7 @@ import pytest
 from neumann.errors import AccessDenied
 from neumann.format import names
 from neumann.format.status import Status
-from neumann.node.protection import seen_rivals
+from neumann.node.lifecycle import seen_rivals
 from tests.node.protection.simulated import (
     becomes_protected,
     for_bucket_and_directory,

@@ -15,7 +15,7 @@ import pytest
 
 import neumann.sync
 from neumann.errors import StorageFailed
-from neumann.node.protection import seen_rivals
+from neumann.node.lifecycle import seen_rivals
 from tests.campaigns.crash.witness import LIMIT_S, Witness
 
 

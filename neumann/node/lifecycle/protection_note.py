@@ -18,6 +18,7 @@ from neumann.env.files import read_file, write_durable
 from neumann.env.interfaces import Disk
 from neumann.env.loggers import get_logger
 from neumann.errors import Corrupt
+from neumann.format.ids import Timeline
 from neumann.remedy import admin_command
 
 log = get_logger(__name__)
@@ -38,8 +39,27 @@ def find(disk: Disk, root: str) -> list[str]:
     return list(filter(disk.exists, local.protection_notes(root)))
 
 
-def upload_note_path(root: str) -> str:
-    """Return the path of the note in which closing.py records the last upload: REPOSITORY TIMELINE INDEX."""
+def record_upload(disk: Disk, config: Config, timeline: Timeline, index: int) -> None:
+    """Write the upload note, after a `close` that has uploaded this timeline up to `index`."""
+    path = _upload_note_path(config.node.data_dir)
+    try:
+        write_durable(disk, path, f"{config.backup.protect} {timeline} {index}".encode())
+    except OSError as error:
+        log.warning("all writes are uploaded, but %s could not be written: %s", path, error)
+
+
+def uploaded_index(disk: Disk, config: Config, timeline: Timeline) -> int:
+    """Return how far the last successful `close` uploaded this timeline, or 0 without a readable note."""
+    prefix = f"{config.backup.protect} {timeline} ".encode()
+    try:
+        # The note of another repository or timeline keeps its prefix, which causes a ValueError.
+        return int(read_file(disk, _upload_note_path(config.node.data_dir)).removeprefix(prefix))
+    except (OSError, Corrupt, ValueError):
+        return 0
+
+
+def _upload_note_path(root: str) -> str:
+    """Return the path of the upload note (embedded/closing.py), which holds: REPOSITORY TIMELINE INDEX."""
     _, path = local.protection_notes(root)
     return path
 
@@ -47,7 +67,7 @@ def upload_note_path(root: str) -> str:
 def last_repository(disk: Disk, root: str) -> str:
     """Return the repository of the last successful `close`, or "" without a readable note."""
     try:
-        location, _timeline, _index = read_file(disk, upload_note_path(root)).decode().rsplit(" ", 2)
+        location, _timeline, _index = read_file(disk, _upload_note_path(root)).decode().rsplit(" ", 2)
     except (OSError, Corrupt, ValueError):
         return ""
     return location

@@ -28,7 +28,6 @@ from neumann.backup.files.access import backends_of, open_repository
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.lost_timelines import lost_successors
 from neumann.config import Config
-from neumann.embedded import closing, protection_note
 from neumann.env.interfaces import Clock, Disk, Env
 from neumann.env.loggers import get_logger
 from neumann.errors import Corrupt, NeumannError, Unavailable, WrongHistory
@@ -38,9 +37,9 @@ from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.node.discovery.decision import Action, Decision
 from neumann.node.discovery.local_disk import look
+from neumann.node.lifecycle import protection_note, seen_rivals
 from neumann.node.lifecycle.restoring import check_repository, warn_of_empty_start
 from neumann.node.lifecycle.unused_store import never_held_a_row
-from neumann.node.protection import seen_rivals
 from neumann.remedy import repository_options
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.wal import TwoSlotFile
@@ -302,7 +301,7 @@ def _compare_in_cluster(
         is_log_intact=partial(_is_log_intact, disk, paths, store),
         is_empty=is_empty,
         rivals=seen_rivals.read(disk, paths),
-        uploaded_index=closing.uploaded_index(disk, config, history.timeline),
+        uploaded_index=protection_note.uploaded_index(disk, config, history.timeline),
     )
 
     verdict = judge_directory(directory, archive)

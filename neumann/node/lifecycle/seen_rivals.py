@@ -1,7 +1,7 @@
 """The durable record of the timelines that competed with a node's own while it ran.
 
 The repository can't tell a successor from a stray copy beside an idle store: both continue its last write.
-Only the node that ran meanwhile knows, and embedded/leftover.py reads this before it replaces a directory.
+Only the node that ran meanwhile knows, and leftover.py reads this before it replaces a directory.
 The file is in raft/, so it moves to aside/ with the state that it describes. Beside timelines, it may
 hold COPY (backup/directory_verdict.py), which earlier releases ignore.
 """
