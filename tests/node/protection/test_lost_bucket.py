@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from neumann.error_flags import MISSING_BUCKET
 from neumann.errors import NotFound
 from tests.node.protection.simulated import is_protected, simulated
 
@@ -102,7 +103,7 @@ async def test_a_deleted_bucket_is_not_restorable(cluster):
     storage = await cluster.start()
 
     def refuse(operation, key):
-        raise NotFound("the bucket does not exist", remedy="check its name")
+        raise NotFound("the bucket does not exist", remedy="check its name", detail={MISSING_BUCKET: True})
 
     storage.on_request = refuse
     await asyncio.sleep(4)  # A status request then no longer reuses the last probe.
