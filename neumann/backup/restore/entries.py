@@ -9,7 +9,7 @@ from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.restorable.path import CutPoint
 from neumann.errors import Corrupt
 from neumann.format import frame as frame_format
-from neumann.format.command import DELETE, PUT, Code, code_of, decode_body, operations_of
+from neumann.format.command import DELETE, EXPIRY_TABLE, PUT, Code, code_of, decode_body, operations_of
 from neumann.format.counts import row_count
 from neumann.format.frame import CorruptFrame, Frame, FrameHeader, Kind
 from neumann.format.naming import read_naming
@@ -63,6 +63,12 @@ def describe_command(command: object) -> str:
                 return f"{_OPERATIONS[op]} {table}/{key}"
         case Code.BATCH:
             rows = operations_of(command)
+            match rows:
+                # An `update` is a put with a check that its row does not expire.
+                case ((Code.PUT, str(table), str(key), *_), (Code.CHECK, checked, *_)) if (
+                    checked == EXPIRY_TABLE
+                ):
+                    return f"put {table}/{key}"
             if isinstance(rows, tuple) and rows:
                 tables = sorted({str(row[1]) for row in rows if isinstance(row, tuple) and len(row) > 1})
                 return f"batch of {row_count(len(rows))}, {', '.join(f'{table}/*' for table in tables)}"
