@@ -12,7 +12,7 @@ owner may still be running: as two timelines of one cluster, they notice each ot
 Once there are history files, they identify the owner (ownership.py), as they do for releases that predate
 claims. A claim that is corrupt or in cold storage then hinders neither uploads nor restores.
 
-A third file, records/claim/wiped, records that a leader had to start again in a bucket that had lost its log.
+A third file, records/claim/wiped, records that a leader had to start again in an emptied bucket.
 The cluster is DEGRADED while that file exists.
 """
 
@@ -100,7 +100,7 @@ def is_used(backend: Backend) -> bool:
 
 
 def record_wipe(backend: Backend) -> None:
-    """Record that the repository has lost its earlier log."""
+    """Record that the repository has lost its earlier files."""
     with contextlib.suppress(FileExistsError):
         backend.create(_WIPED, b"This repository has lost its earlier files.\n")
 
@@ -110,8 +110,9 @@ def is_wiped(backend: Backend) -> bool:
     return backend.exists(_WIPED)
 
 
-def accept_wipe(backend: Backend) -> None:
+def accept_wipe(backend: Backend, history: History) -> None:
     """Delete the record of such a loss. Without one, this needs no permission to delete."""
+    record_use(backend, history)  # A leader that has not noticed the loss yet would record it without this.
     if is_wiped(backend):
         backend.remove(_WIPED)
 

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from neumann.backup.archive import writer
 from neumann.error_flags import MISSING_BUCKET
 from neumann.errors import NotFound
 from tests.node.protection.simulated import is_protected, simulated
@@ -47,6 +48,35 @@ async def test_a_wiped_bucket_is_reported_until_an_operator_accepts_it(cluster, 
         await cluster.world.write()
 
     await assert_wiped_until_accepted(cluster)
+
+
+@simulated
+async def test_a_slow_wipe_is_reported_although_new_segments_survive_it(cluster):
+    storage = await cluster.start()
+    await cluster.segments(1)
+    cluster.may_be_wiped = True
+
+    # The objects are deleted in the order of their names, while the cluster keeps archiving.
+    log = {key for key in storage.objects if key.startswith("wal/")}
+    for keys in (storage.objects.keys() - log, log):
+        for key in keys:
+            storage.objects.pop(key, None)
+        await cluster.segments(1)
+        await asyncio.sleep(PROBE_S)
+
+    await assert_wiped_until_accepted(cluster)
+
+
+@simulated
+async def test_a_wipe_can_be_accepted_before_the_leader_notices_it(cluster):
+    await cluster.start()
+    await cluster.segments(1)
+
+    await cluster.emptied()
+    writer.write_history(cluster.repository().backend, cluster.world.leader().node.replica.manifest.history)
+    await asyncio.sleep(2 * PROBE_S)
+
+    assert (await cluster.request_status()).verdict == "SAFE"
 
 
 @simulated
