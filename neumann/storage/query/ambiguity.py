@@ -158,12 +158,19 @@ def refuse_if_ambiguous(
 
     # In `a < 5 AND b < 5`, the first run never reads `b` if `a` is text. So other fields are converted too.
     stored = comparable(rows)
-    if not differs([*suspects, *(watch for watch in watches if watch.may_compare_text)]):
+    candidates = [*suspects, *(watch for watch in watches if watch.may_compare_text)]
+    as_numbers = outcome(candidates)
+    if as_numbers == stored:
+        return
+
+    # A difference in spelling counts if it is between two fields, as in `total = paid`.
+    blamed = next((watch for watch in suspects if differs([watch])), None) if suspects[1:] else None
+    if blamed is None and as_numbers == outcome(candidates, as_text=True):
         return
     if outcome([]) != stored:  # It is the clock that changes the result.
         return
 
-    blamed = next((watch for watch in suspects[:-1] if differs([watch])), suspects[-1])
+    blamed = blamed or suspects[0]
     column = quoted(column_of(blamed.field))
     raise BadInput(
         f"the result depends on whether the field {blamed.field} of {blamed.table} is compared as text or as "

@@ -29,6 +29,7 @@ _PASSING = frozenset(
 )
 """The functions that return the time which they get."""
 _CLAUSES = frozenset({"select", "from", "where", "group", "having", "order", "limit"})
+_AFTER_A_LISTED_COLUMN = frozenset({",", "from", "asc", "desc", "limit", ";", ""})
 _BEFORE_AN_OPERAND = frozenset(
     {"select", "distinct", "where", "having", "on", "by", "and", "or", "not", "between"}
     | {"when", "then", "else", "<", ">", "="}
@@ -84,13 +85,32 @@ def collate(sql: str, columns: Collection[str]) -> str:
     if names.isdisjoint(map(fold, names_in(sql))):
         return sql
 
-    _find_offsets(sql, names)  # An alias can be used before its definition, so collect the aliases first.
-    offsets = _find_offsets(sql, names)
+    # An alias can be used before its definition, so the first pass only collects the aliases.
+    _find_offsets(sql, columns, names)
+    offsets = _find_offsets(sql, columns, names)
     return COLLATE.join(sql[start:end] for start, end in pairwise([0, *offsets, len(sql)]))
 
 
-def _find_offsets(sql: str, names: set[str]) -> list[int]:
-    """Return the ascending offsets that need COLLATE, and add the aliases of times to `names`."""
+def may_compare_write_time(sql: str) -> bool:
+    """Return whether the column `time` needs the collation, which would double the cost of sorting by it.
+
+    Its cells all have one form, so it needs none in a single SELECT that only shows it or sorts by it.
+    """
+    depth = selects = 0
+    before = ""
+    for (word, _), (after, _) in pairwise(chain(words_of(sql), [("", 0)])):
+        depth += (word == "(") - (word == ")")
+        selects += word in ("select", "values")
+        if _name(word) == "time":
+            is_alone = before in ("select", "by", ",") and after in _AFTER_A_LISTED_COLUMN
+            if depth or not is_alone:
+                return True
+        before = word if "." not in (word, after) else before
+    return selects > 1
+
+
+def _find_offsets(sql: str, columns: Collection[str], names: set[str]) -> list[int]:
+    """Return the ascending offsets that need COLLATE, and add possible aliases of `columns` to `names`."""
     offsets = []
     groups = [_Group()]
     before = ""
@@ -116,17 +136,21 @@ def _find_offsets(sql: str, names: set[str]) -> list[int]:
                 group.has_time = False
             if word != ",":
                 group.clause = word
+        elif not group.clause and group.opener and after in (",", ")"):  # as in WITH c(a, b) AS
+            names.update(map(fold, names_in(word)))
         elif _name(word) in names and after not in ("(", "."):
             group.has_time = True
             is_argument = group.opener in _PASSING and group.columns is None and after in (",", ")")
             is_case_result = after in ("when", "else", "end")
-            if is_argument or is_case_result:
+            # Of two columns, the left one would decide the collation.
+            is_right_operand = before in ("<", ">", "=") and _name(word) in columns and after != "collate"
+            if is_argument or is_case_result or is_right_operand:
                 offsets.append(end)
         elif group.has_time and group.clause == "select" and after in (",", "from"):
             is_alias = before in ("as", ")", "end") or _name(before) in names
             if is_alias and word != "end":
                 names.add(_name(word))
-        before = word
+        before = word if "." not in (word, after) else before  # A qualifier does not count.
     return offsets
 
 

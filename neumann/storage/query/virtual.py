@@ -137,6 +137,7 @@ class VirtualTable:
         self._watched_fixed: set[str] = set()
         self._declared_integers: list[bool] = []
         """For each field, whether its column was declared INTEGER. A change restarts the statement."""
+        self._sql = sql
         self._scratch = scratch
         self._join_indexes: dict[tuple[Constraint, ...], JoinIndex] = {}
 
@@ -214,11 +215,9 @@ class VirtualTable:
             self._guess_types(first_row(self.view, self.name, reverse=True))
         self._declared_integers = [affinity.declares_integer for affinity in self.affinities]
 
-        columns = [
-            "key TEXT PRIMARY KEY NOT NULL",
-            "revision INTEGER NOT NULL",
-            f"time TEXT NOT NULL COLLATE {instants.COLLATION}",
-        ]
+        columns = ["key TEXT PRIMARY KEY NOT NULL", "revision INTEGER NOT NULL", "time TEXT NOT NULL"]
+        if instants.may_compare_write_time(self._sql):
+            columns[-1] += f" COLLATE {instants.COLLATION}"
         for number, column in enumerate(columns_of(self.fields)):
             learned_type = "INTEGER" if self._declared_integers[number] else ""
             columns.append(f"{quoted(column)} {self._fixed_types.get(number, learned_type)}")

@@ -59,6 +59,7 @@ def runs(monkeypatch):
         (PRICES, "SELECT key FROM posts WHERE a < 100 AND b > 0 AND b < 5000", ()),
         (PRICES, "SELECT key FROM posts WHERE items ->> '$[0].a' > 100", ()),
         (PRICES, "SELECT 1 FROM posts, json_each(items) i WHERE json_extract(i.value, '$.a') > 100", ()),
+        (("2.5", "2.50"), "SELECT key FROM posts WHERE a = b", ()),
         (IDS, "SELECT 1 FROM posts WHERE a = 70174", ()),
         (IDS, "SELECT 1 FROM posts WHERE a NOT IN (-1, 9)", ()),
         (IDS, "SELECT 1 FROM (SELECT * FROM posts) WHERE a = :n", {"n": 9}),

@@ -219,6 +219,33 @@ def test_the_time_of_a_write_compares_with_the_times_of_sqlite():
     assert f"SELECT {', '.join(result.columns)} FROM t" == sql
 
 
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT key FROM t WHERE {} = t.time ORDER BY time",
+        'SELECT key FROM t WHERE (key, "time", 1) = (key, {}, 1)',
+        "SELECT key FROM (SELECT key, time AS written FROM t) WHERE written = {}",
+        "WITH w(k, r, written, c) AS (SELECT * FROM t) SELECT k FROM w WHERE written = {}",
+    ],
+)
+def test_the_time_of_a_write_equals_another_spelling(sql):
+    table = Table(Visit, {"a": {"customer": 1}})
+    assert table.query(sql.format("'1970-01-01 00:00:01'")).rows == [("a",)]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT key FROM t WHERE unmodeled < t.x",
+        "WITH c(k, w) AS (SELECT key, x FROM t) SELECT k FROM c GROUP BY k HAVING MAX(w) > '2024-01-15 08'",
+    ],
+)
+def test_a_time_beside_other_text_or_under_another_name(sql):
+    times = {"early": "2024-01-15T12:00:00+05:00", "late": "2024-01-15T09:00:00Z"}
+    table = Table(Visit, {key: {"x": x, "unmodeled": "2024-01-15T08:00:00Z"} for key, x in times.items()})
+    assert table.query(sql).rows == [("late",)]
+
+
 def test_values_are_selected_as_they_are_stored():
     texts = ["9.50", "9.5", "1E+3", "0.00", str(Decimal(10) / 3)]
     table = Table(Price, {str(number): {"x": text} for number, text in enumerate(texts)})
