@@ -100,7 +100,7 @@ def test_the_admin_address_may_be_ipv6(tmp_path: Path, monkeypatch: pytest.Monke
 def test_a_path_may_begin_with_the_home_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug: `--data-dir=~/data` created a directory named `~`, because a shell expands only a leading `~`."""
     monkeypatch.setenv("HOME", str(tmp_path))
-    words = ("init-cluster", "--bootstrap", "--node-id", "n1")
+    words = ("init-cluster", "--bootstrap", "--allow-empty", "--node-id", "n1")
     assert run_admin((*words, "--data-dir=~/data"), {}, monkeypatch).code == 0
     assert (tmp_path / "data" / "raft").is_dir()
     assert run_admin((*words, "--data-dir=~nobody-at-all/data"), {}, monkeypatch).code == BadInput.exit_code

@@ -31,7 +31,9 @@ def admin(*words: str | Path) -> CommandResult:
 def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The data directory of a stopped node."""
     directory = tmp_path_factory.mktemp("state") / "data"
-    initialized = admin("init-cluster", "--bootstrap", "--data-dir", directory, "--node-id", "n1", "--yes")
+    initialized = admin(
+        "init-cluster", "--bootstrap", "--allow-empty", "--data-dir", directory, "--node-id", "n1", "--yes"
+    )
     assert initialized.code == 0, initialized.err
     return directory
 

@@ -53,7 +53,7 @@ class Machine:
             self.process.stop()
             self.process = None
         if action != "stop":
-            command = [*self.inside, BIN / "neumann", "--config", self.config, "--bootstrap"]
+            command = [*self.inside, BIN / "neumann", "--config", self.config]
             self.process = Process(self.name, command, self.root / f"{self.name}.log")
 
     def admin(self, *words, code=0):
@@ -94,6 +94,7 @@ def test_a_node_on_loopback_grows_to_three_machines_and_shrinks(machines, tmp_pa
     # One node starts with the default address, on loopback.
     first = machines["n1"]
     first.configure()
+    first.admin("init-cluster", "--bootstrap", "--allow-empty")
     first.systemctl("start")
     hosts = [f"{name}={address}" for name, address in ADDRESSES.items()]
     must([BIN / "neumann-admin", "cert-create", "--dir", tmp_path / "secrets", *hosts])

@@ -18,7 +18,7 @@ COMMANDS = {
     "rejoin": Program(("neumann-admin", "rejoin")),
     "restore": Program(("neumann-admin", "restore", "latest", "--repo", "backups")),
     "new timeline": Program(("neumann-admin", "init-cluster", "--bootstrap", "--new-timeline")),
-    "new cluster": Program(("neumann-admin", "init-cluster", "--bootstrap"), has_data=False),
+    "new cluster": Program(("neumann-admin", "init-cluster", "--bootstrap", "--allow-empty"), has_data=False),
 }
 REFUSALS = {"rejoin": RefusedByState, "restore": InUse, "new timeline": InUse, "new cluster": InUse}
 """The error with which each command fails if it finds n1."""

@@ -53,7 +53,7 @@ def follow(cluster, text):
             elif prose.startswith("stop "):
                 member.stop()
             elif prose.startswith("start "):
-                member.start("--bootstrap")  # as the systemd unit does
+                member.start()  # as the systemd unit does
             else:
                 assert prose.startswith("restart the applications"), step
         if "wait until it serves" in prose:

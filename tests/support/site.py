@@ -210,13 +210,13 @@ class Site:
         return environ
 
     def systemctl(self, machine: str, action: str) -> None:
-        """Start, stop or restart a machine's node as systemd would. The unit has --bootstrap."""
+        """Start, stop or restart a machine's node as systemd would. The unit has no --bootstrap."""
         member = self.member(machine)
         assert member is not None
         if action != "start" and member.is_running():
             member.stop()
         if action != "stop":
-            member.start("--bootstrap")
+            member.start()
 
     def put(self, key: str, value: object) -> None:
         self.cluster["n1"].must_request("PUT", f"/kv/cities/{key}", value)

@@ -3,7 +3,7 @@
 They are if tarball.py finds one data directory in them, without a vote or a log, and with nothing beside it
 but etc/neumann. Anything else is refused.
 
-No remedy may simply clear the directory, because the next init-cluster would then create an empty cluster.
+No remedy may simply clear the directory, because those files may be the only copy of the backup.
 So a remedy first moves the backup to where a node keeps its state, and only then the other files to aside/.
 """
 
@@ -78,7 +78,7 @@ def _no_backup_error(disk: Disk, paths: Paths, omitted: str) -> RefusedByState:
         )
     else:
         remedy = (
-            "without them, this command creates an EMPTY cluster; to recover from a backup, first move its "
+            "to recover from a backup, first move its "
             f"raft/ and store/ to {paths.root}/, or its snapshots to {paths.snapshots}/, "
             "and only then the rest elsewhere"
         )

@@ -60,7 +60,8 @@ def look(disk: Disk, paths: Paths, node_id: str = "", address: str = "") -> Disk
     point = manifest.point
     data = Data(history.timeline, point.index, layout_digest(manifest), manifest.time_ns)
     end = point.term, point.index
-    return DiskState(journal, foreign, history=history, data=data, end=end, data_dir=paths.root)
+    state = DiskState(journal, foreign, history=history, data=data, end=end, data_dir=paths.root)
+    return state._replace(is_data_of_cluster=len(manifest.configuration.members) > 1)
 
 
 def _read_member(disk: Disk, paths: Paths, node_id: str, address: str) -> DiskState:

@@ -160,8 +160,8 @@ def unpack(nodes: Path, tmp_path: Path, packed: Tarball) -> Path:
     return root
 
 
-def run_init_cluster(root: Path, *, new_timeline: bool = False) -> InitReport:
-    request = InitRequest(str(root), "n9", "h9:7878", segment_bytes=SEGMENT_BYTES, new_timeline=new_timeline)
+def run_init_cluster(root: Path, **options: bool) -> InitReport:
+    request = InitRequest(str(root), "n9", "h9:7878", segment_bytes=SEGMENT_BYTES, **options)
     return asyncio.run(init_cluster(make_env(DISK), request))
 
 
@@ -227,7 +227,7 @@ def test_the_remedies_recover_every_row(nodes, tmp_path, name):
 @pytest.mark.parametrize("name", ["srv", "whole, srv", "three nodes", "bare snapshots"])
 def test_a_backup_replaces_a_cluster_that_was_created_by_mistake(nodes, tmp_path, name):
     """The first attempt unpacked the tarball at another path, so the directory now has an empty cluster."""
-    run_init_cluster(tmp_path / "new site")
+    run_init_cluster(tmp_path / "new site", allow_empty=True)
     root = unpack(nodes, tmp_path, TARBALLS[name])
 
     if TARBALLS[name].way is Way.BY_HAND:
@@ -239,17 +239,6 @@ def test_a_backup_replaces_a_cluster_that_was_created_by_mistake(nodes, tmp_path
     assert set(rows_in(DISK, str(root))) == TARBALLS[name].rows
 
 
-@pytest.mark.parametrize("path", ["scratch/neumann", "raft/neumann", ".neumann", "aside/neumann"])
-def test_an_empty_cluster_names_the_directory_in_which_it_found_nothing(nodes, tmp_path, path):
-    """Bug: it named no directory, so a tarball in the wrong place went unnoticed."""
-    root = unpack(nodes, tmp_path, Tarball(path, STATE, Way.BY_HAND))
-
-    report = run_init_cluster(root)
-
-    assert report.outcome is InitOutcome.CREATED
-    assert str(root) in report.text
-
-
 @pytest.mark.parametrize("members", ["etc/neumann", "etc/neumann link"])
 def test_a_tarball_without_data_is_refused_with_a_warning(nodes, tmp_path, members):
     """The link leads to an intact data directory, which the search must not reach."""
@@ -258,7 +247,7 @@ def test_a_tarball_without_data_is_refused_with_a_warning(nodes, tmp_path, membe
     refused = refusal(root)
 
     assert "reason" not in refused.detail
-    assert "EMPTY" in refused.remedy
+    assert "first move its raft/ and store/" in refused.remedy
 
 
 @pytest.mark.parametrize(
@@ -299,4 +288,4 @@ def test_a_search_that_stops_early_says_so(nodes, tmp_path, monkeypatch):
     refused = refusal(root)
 
     assert "the search stopped" in refused.message
-    assert "EMPTY" in refused.remedy
+    assert "first move its raft/ and store/" in refused.remedy

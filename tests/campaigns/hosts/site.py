@@ -31,6 +31,8 @@ from tests.support.cluster import BIN, CommandResult
 from tests.support.releases import ROOT
 
 CONFIG = "/etc/neumann/config.toml"
+NEW_CLUSTER = "-e", "neumann_new_cluster=true"
+"""The playbook's arguments for a first installation."""
 INVENTORY = HOME / "inventory.yml"
 ENVIRON = {
     "PATH": f"{WORK}/bin:{BIN}:{cache.BASE}/ansible/bin:/usr/sbin:/usr/bin:/sbin:/bin",
@@ -121,8 +123,14 @@ class Site(Machines):
         self.load(prepare.__name__)
         self.use_release("new")
 
+    def create_cluster(self) -> None:
+        """Create an empty cluster and its repository on the stopped n1, as the deployment guide does."""
+        credentials = "if [ -e /etc/neumann/environment ]; then set -a; . /etc/neumann/environment; fi"
+        self.run("n1", f"{credentials}; neumann-admin init-cluster --bootstrap --allow-empty")
+
     def start_nodes(self) -> None:
         """Form a cluster of installed nodes, and write some rows."""
+        self.create_cluster()
         self.each(NODES, "systemctl --quiet enable --now neumann")
         self.wait_until_safe()
         self.fill("a")
@@ -193,6 +201,6 @@ def installed(site: Site) -> None:
     This is an argument for `Site.start_from`.
     """
     site.boot(*NODES)
-    site.play()
+    site.play(*NEW_CLUSTER)
     site.each(NODES, "systemctl --quiet disable --now neumann; rm -r /var/lib/neumann")
     site.run("n1", "find /mnt/backup -mindepth 1 -delete; chown neumann: /mnt/backup; chmod 750 /mnt/backup")

@@ -373,6 +373,8 @@ class Emulator:
             case "wait", "--for", "delete", "pod", "--selector", "app=neumann", "--timeout", _:
                 assert self.reconcile()
                 assert not self.pods
+            case "exec", name, "--", "true":  # The guide repeats this until the container runs.
+                self.until(lambda: self.reconcile() or self.pods[name].handles_sigterm(), f"{name} to run")
             case "exec", name, "--", *command:
                 return self._exec(self.pods[name], command)
             case "delete", "pvc", *claims, "--wait=false":  # they stay until their pods are deleted

@@ -12,7 +12,7 @@ from tests.campaigns.hosts import manual
 from tests.campaigns.hosts.machines import HOME
 from tests.campaigns.hosts.manual import BACKUP, DEPLOY, EXAMPLE_TIME, MONITORING, RUNBOOK, TOOLS
 from tests.campaigns.hosts.network import NODES
-from tests.campaigns.hosts.site import Site, installed
+from tests.campaigns.hosts.site import NEW_CLUSTER, Site, installed
 
 _LOSE_THE_DISK = "systemctl stop neumann; rm -r /var/lib/neumann"
 
@@ -27,7 +27,7 @@ def protected_over_ssh(site: Site) -> None:
     manual.follow(site, DEPLOY, "Create keys")
     site.use_secrets()
     site.set(neumann_protect="backup:/backups/neumann")
-    site.play()
+    site.play(*NEW_CLUSTER)
     site.fill("a")
 
 

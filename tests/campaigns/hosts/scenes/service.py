@@ -82,7 +82,9 @@ def scene_reload_new_token(site: Site) -> None:
     site.run("n1", f"echo {leaked} | install -g neumann -m 440 /dev/stdin /etc/neumann/token")
     change(site.file("n1", CONFIG), r"(?m)^\[security\]", '[security]\ntoken_file = "/etc/neumann/token"')
     # Only a single node can have a token without TLS.
-    site.run("n1", f"sed -i /^peers/d {CONFIG}; systemctl start neumann")
+    site.run("n1", f"sed -i /^peers/d {CONFIG}")
+    site.create_cluster()
+    site.run("n1", "systemctl start neumann")
     site.wait_until_safe()
     invocations = site.invocations(["n1"])
 

@@ -15,7 +15,7 @@ from tests.campaigns.hosts import manual
 from tests.campaigns.hosts.machines import HOME, SHARE
 from tests.campaigns.hosts.manual import DEPLOY, EXAMPLE_DATE, EXAMPLE_TIME, TOOLS
 from tests.campaigns.hosts.network import NEW_NODES, NODES, WORKSTATION
-from tests.campaigns.hosts.site import CONFIG, INVENTORY, Site, installed, inventory_hosts
+from tests.campaigns.hosts.site import CONFIG, INVENTORY, NEW_CLUSTER, Site, installed, inventory_hosts
 from tests.support.releases import change
 
 _BACKUP_SCRIPT_SECTIONS = ("Copy a snapshot", "Create a full backup", "Pack all snapshots during a pause")
@@ -42,7 +42,7 @@ def _install_with_archive_command(site: Site, *, has_secrets: bool = False) -> N
     if has_secrets:
         manual.follow(site, DEPLOY, "Create keys")
         site.use_secrets()
-    site.play()
+    site.play(*NEW_CLUSTER)
     site.fill("a")
 
 
@@ -163,7 +163,7 @@ def scene_archive_commands(site: Site) -> None:
     """The usual archive commands work in the unit's sandbox. Each archives a part of the same log."""
     _start_archiving_cluster(site)
     manual.install_ssh_keys(site)
-    site.run("n1", "neumann-admin backup --repo /mnt/backup")
+    site.run("n1", "neumann-admin archive-flush; neumann-admin backup --repo /mnt/backup")
     archive_commands = (
         "cp -p %p /mnt/backup/wal/%f",
         "rsync -a %p backup:/backups/neumann/wal/%f",
