@@ -23,6 +23,7 @@ from neumann import __version__
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
 from neumann.cli.command_table import ALIASES, CHECKS, COMMANDS, COMMANDS_BY_NAME, COMMON, PROGRAM, example_of
+from neumann.config.urls import hide_passwords
 from neumann.errors import BadInput, NeumannError, StorageFailed
 from neumann.hints import hint
 
@@ -153,7 +154,7 @@ def _refuse_unknown_command(args: list[str]) -> None:
 
     if name not in COMMANDS_BY_NAME:
         remedy = hint(name, candidates, see=f"{PROGRAM} --help-all", synonyms=_SYNONYMS)
-        raise BadInput(f"no such command {name!r}", remedy=remedy)
+        raise BadInput(f"no such command {hide_passwords(name)!r}", remedy=remedy)
 
 
 def _print_long_help(ctx: click.Context, _: click.Parameter, is_given: bool) -> None:
@@ -222,7 +223,7 @@ def _usage_error(error: click.UsageError) -> BadInput:
         synonyms = {given: meant for given, meant in _CONFIRMATIONS.items() if meant in known}
         remedy = hint(error.option_name, known, see=see, synonyms=synonyms)
         return BadInput(error.message.rstrip("."), remedy=remedy)
-    return BadInput(error.format_message().rstrip("."), remedy=f"see {see}")
+    return BadInput(hide_passwords(error.format_message()).rstrip("."), remedy=f"see {see}")
 
 
 def _exit_with(error: NeumannError) -> None:

@@ -9,7 +9,8 @@ import re
 
 from neumann.errors import BadInput
 
-_SCHEME = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*://")
+_OPENING = re.compile(r"[(']?([A-Za-z][A-Za-z0-9+.-]*://)?")
+"""Matches a scheme, and the bracket or quote in which a message has put the URL."""
 
 
 def hide_credentials(url: str) -> str:
@@ -20,8 +21,15 @@ def hide_credentials(url: str) -> str:
     credentials, at, rest = url.rpartition("@")
     if not at:
         return url
-    scheme = _SCHEME.match(credentials)
-    return f"{scheme[0] if scheme else ''}<hidden>@{rest}"
+    opening = _OPENING.match(credentials)
+    assert opening is not None, "each of its parts is optional"
+    return f"{opening[0]}<hidden>@{rest}"
+
+
+def hide_passwords(text: str) -> str:
+    """Hide the credentials in each word that has a `:` before an `@`. An email address has none."""
+    words = text.split(" ")
+    return " ".join(hide_credentials(word) if ":" in word.rpartition("@")[0] else word for word in words)
 
 
 def refuse_credentials(address: str) -> None:

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from itertools import islice
 
+from neumann.config.urls import hide_passwords
 from neumann.env.loggers import get_logger
 
 log = get_logger("neumann.server.access")
@@ -68,7 +69,7 @@ def log_call(name: str, host: str, call: str, arguments: Iterable[object], resul
 def _abbreviate(value: object) -> str:
     """Format an argument for the log. Text is truncated, and bytes and containers show only their type."""
     if isinstance(value, str):
-        return repr(value[:200])
+        return repr(hide_passwords(value)[:200])
     return repr(value) if value is None or isinstance(value, int | float) else f"<{type(value).__name__}>"
 
 

@@ -10,6 +10,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.backends.location import normalize
+from neumann.cli import server
 from neumann.errors import BadInput
 from tests.support.cli import run_admin
 
@@ -94,8 +95,25 @@ def test_a_variable(monkeypatch, variable, value):
     assert_safe(ended.err)
 
 
-def test_a_new_member_is_refused_before_the_node_logs_it(monkeypatch):
+def test_a_new_member(monkeypatch):
     ended = run_admin(("member-add", f"n2={ADDRESS}", "--admin", "127.0.0.1:1"), {}, monkeypatch)
 
     assert ended.code == BadInput.exit_code
     assert_safe(ended.err)
+
+
+@pytest.mark.parametrize("words", [("backup-list", LOCATION), (LOCATION,), ("status", "--timeout", LOCATION)])
+def test_a_usage_error(monkeypatch, words):
+    """Bug: a forgotten --repo put the password in the output of a scheduled job."""
+    ended = run_admin(words, {}, monkeypatch)
+
+    assert ended.code == BadInput.exit_code
+    assert "xyzzy" not in ended.err
+    assert "@bucket/prefix" in ended.err
+
+
+def test_a_usage_error_of_the_server():
+    with pytest.raises(BadInput) as refused:
+        server.parser().parse_args(["--repo", LOCATION])
+
+    assert "xyzzy" not in str(refused.value)
