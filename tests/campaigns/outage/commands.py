@@ -74,6 +74,7 @@ READ_NODE = (
 LOCAL = (
     "cert-create --dir {new} n1=127.0.0.1",
     "token-create nightly backup --tokens-file {new}/tokens",
+    "repo-create --repo {new}/repo",
     "key-create {new}/key",
     "key-change {new}/key --repo {new}",
     "completion bash",
