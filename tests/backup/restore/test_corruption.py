@@ -163,8 +163,11 @@ def test_an_open_segment_is_not_taken_for_archived(cluster: Cluster) -> None:
     open_segment = cluster.log.segments()[-1]
     shutil.copy(open_segment.path, cluster.archive)
 
-    assert plan(cluster).path.cut.index == LAST_INDEX
-    assert any(Path(open_segment.path).name in note for note in plan(cluster).notes)
+    # It looks like a segment whose end was zeroed, so `latest` is refused, and offers the index before it.
+    with pytest.raises(ArchiveGap, match=Path(open_segment.path).name) as refused:
+        plan(cluster)
+    assert refused.value.detail["last_index"] == LAST_INDEX
+
     text = refusal_text(cluster, BeyondArchive, parse_target(until_index=13))
     assert "was copied while it was open" in text
 

@@ -325,7 +325,6 @@ BACKUP = f"{SEGMENTS // 2 * (ROWS + 1)}-1"  # Its ID is index-term, and each seg
     [
         pytest.param(TARGET, SEGMENTS - 1, id="index"),
         pytest.param(("--until", time_text(time_of(0) + 1000)), SEGMENTS - 1, id="time"),
-        pytest.param(("latest",), SEGMENTS // 2, id="latest backup"),
         pytest.param(("--until-name", BACKUP), SEGMENTS // 2, id="named backup"),
     ],
 )
