@@ -136,17 +136,36 @@ def _with_stored_items(items: list[tuple[Any, Any]], stored: list[Any]) -> list[
     A set has its own order, and a validator may sort a list. So an item gets the first stored one that agrees
     with it. The items that a validator has changed get the remaining ones in order.
     """
-    remaining = [form for form in stored if type(form) in _CONTAINERS]
-    agreeing = []
-    for _, dumped in items:
-        position = next((n for n, form in enumerate(remaining) if _agrees(dumped, form)), None)
-        agreeing.append(None if position is None else remaining.pop(position))
+    forms = [form for form in stored if type(form) in _CONTAINERS]
+    signatures = _signatures([*forms, *(dumped for _, dumped in items)])
 
-    rest = iter(remaining)
+    # Compare only forms with the same signature, or a long list would take quadratic time.
+    candidates: defaultdict[object, list[int]] = defaultdict(list)
+    for position, signature in enumerate(signatures[: len(forms)]):
+        candidates[signature].append(position)
+
+    remaining = dict(enumerate(forms))
+    agreeing = []
+    for (_, dumped), signature in zip(items, signatures[len(forms) :], strict=True):
+        found = next((n for n in candidates[signature] if _agrees(dumped, forms[n])), None)
+        if found is not None:
+            candidates[signature].remove(found)
+        agreeing.append(None if found is None else remaining.pop(found))
+
+    rest = iter(remaining.values())
     return [
         (item, dumped, next(rest, None) if form is None else form)
         for (item, dumped), form in zip(items, agreeing, strict=True)
     ]
+
+
+def _signatures(forms: list[Any]) -> list[object]:
+    """Return a hashable summary of each plain value. Values that agree have the same one."""
+    if forms and all(type(form) is dict for form in forms):
+        shared_names = set(forms[0]).intersection(*forms)
+        columns = [_signatures([form[name] for form in forms]) for name in shared_names]
+        return [tuple(column[n] for column in columns) for n in range(len(forms))]
+    return [None if type(form) in _CONTAINERS else form for form in forms]
 
 
 def _agrees(dumped: Any, stored: Any) -> bool:

@@ -6,7 +6,9 @@ The field "note" is unknown to every model here. Most tests run with dataclasses
 
 import copy
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from typing import Generic, Literal, TypeVar
+from unittest.mock import Mock
 from uuid import UUID
 
 import msgspec
@@ -14,6 +16,7 @@ import pydantic
 import pytest
 from typing_extensions import TypedDict
 
+from neumann.client.typed import unknown_fields
 from neumann.client.typed.models import TableCodec
 from neumann.client.warnings import Warnings
 from neumann.errors import ModelMismatch
@@ -189,6 +192,25 @@ def test_a_validator_that_sorts_a_list_does_not_mix_up_the_fields():
             return sorted(lines, key=lambda line: line.sku)
 
     assert updated(Sorted, {"lines": [TEA, JAM]}, lambda value: None) == {"lines": [JAM, TEA]}
+
+
+def test_a_long_list_takes_linear_time_if_its_items_are_stored_in_another_form(monkeypatch):
+    """Bug: each item was compared with all others, so an update of 3,000 items took seconds."""
+
+    class Event(pydantic.BaseModel):
+        at: datetime
+
+    class Log(pydantic.BaseModel):
+        events: list[Event]
+
+    events = [{"at": f"{2000 + n}-01-01T00:00:00+00:00", "note": n} for n in range(100)]
+    agrees = Mock(wraps=unknown_fields._agrees)
+    monkeypatch.setattr(unknown_fields, "_agrees", agrees)
+
+    result = updated(Log, {"events": events}, lambda log: None)
+
+    assert [event["note"] for event in result["events"]] == list(range(100))
+    assert agrees.call_count <= 5 * len(events)
 
 
 @dataclass(frozen=True)
