@@ -316,14 +316,14 @@ class TransactionCodec(TableCodec[M]):
         if not origins or not self.keep_unknown:
             return super().encode_over(key, value, stored)
 
-        # If the row was read several times, prefer the read that returned this instance.
-        origin = next((origin for origin in reversed(origins) if origin.part is value), origins[-1])
+        origin = origins[0]
+        if len(origins) > 1:  # The row was read several times. Find the read that this value comes from.
+            origin = unknown_fields.closest(origins, value, self.encode(key, value))
+
         plain = self._encode_with(origin, key, value)
         self._remember(key, value, plain)  # The function may change it further, and put it again.
         return plain
 
     def _remember(self, key: str, value: M, stored: Any) -> None:
-        if not self.keep_unknown or not schema.traits(self.model).has_nested_models:
-            return
-        if origin := unknown_fields.trace(value, stored):
+        if self.keep_unknown and (origin := unknown_fields.trace(value, stored)):
             self._origins.setdefault((self.table, key, self.model, msgpack.packb(stored)), []).append(origin)

@@ -95,10 +95,11 @@ def trace_stored(model: Any, stored: Any) -> Origin | None:
 
 
 def _is_flat(stored: Any) -> bool:
-    """Return whether a stored value has no part inside it."""
-    if type(stored) is dict:
-        return not any(type(item) in _CONTAINERS for item in stored.values())
-    return type(stored) is not list
+    """Return whether a stored value has no map inside it, so that only its own fields can be unknown."""
+    if type(stored) not in _CONTAINERS:
+        return True
+    items = stored.values() if type(stored) is dict else stored
+    return all(type(item) is list and _is_flat(item) for item in items if type(item) in _CONTAINERS)
 
 
 def _trace_top_level(model: Any, stored: Any) -> Origin | None:
@@ -197,6 +198,12 @@ def _known_names(model: Any) -> frozenset[object] | None:
 
 
 # --- carrying the fields over to a new value ------------------------------------------------------
+
+
+def closest(origins: list[Origin], value: Any, plain: Any) -> Origin:
+    """Return the last of the origins that share the most objects with `value`, whose form is `plain`."""
+    identities = {id(origin.part) for origin in _trace(value, plain, plain).walk()}
+    return max(reversed(origins), key=lambda root: sum(id(old.part) in identities for old in root.walk()))
 
 
 def carry(origin: Origin, value: Any, plain: Any) -> list[Carried]:

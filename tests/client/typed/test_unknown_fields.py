@@ -16,8 +16,9 @@ import pydantic
 import pytest
 from typing_extensions import TypedDict
 
+from neumann.client.rows import Row
 from neumann.client.typed import unknown_fields
-from neumann.client.typed.models import TableCodec
+from neumann.client.typed.models import TableCodec, TransactionCodec
 from neumann.client.warnings import Warnings
 from neumann.errors import ModelMismatch
 
@@ -256,3 +257,28 @@ def test_the_fields_are_kept_in_every_kind_of_container(annotation, stored):
     update = TableCodec("t", Holder, None, Warnings()).updater("k", lambda old: replace(old, is_seen=True))
 
     assert update({"part": copy.deepcopy(stored)}) == {"part": stored, "is_seen": True}
+
+
+def test_a_transaction_can_change_a_typed_dict_in_place():
+    """Bug: the put was refused, with the advice to change the item in place."""
+
+    @dataclass
+    class Cart:
+        lines: list[LineDict]
+
+    codec = TransactionCodec("t", Cart, None, Warnings(), {})
+    cart = codec.row(Row("t", "k", {"lines": [dict(TEA)]}, 1, 0)).value
+    cart.lines[0]["count"] = 2
+
+    assert codec.encode_over("k", cart, {"lines": [TEA]}) == {"lines": [TEA | {"count": 2}]}
+
+
+def test_a_transaction_can_put_a_copy_of_a_row_that_it_has_read_again():
+    """Bug: the copy was compared with the last read, so an object that had moved lost its fields."""
+    stored = EMPTY_ORDER | {"gift": TEA}
+    codec = TransactionCodec("t", Order, None, Warnings(), {})
+    order, _ = (codec.row(Row("t", "k", copy.deepcopy(stored), 1, 0)).value for _ in range(2))
+
+    moved = replace(order, gift=None, lines=[order.gift])
+
+    assert codec.encode_over("k", moved, stored) == EMPTY_ORDER | {"lines": [TEA]}
