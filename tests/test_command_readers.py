@@ -234,6 +234,17 @@ def wal_search_finds_its_writes(applied):
         assert [(row_key(entry.table, entry.key), entry.conditional) for entry in entries] == expected
 
 
+def test_wal_search_counts_an_update_as_one_row():
+    """Bug: it was listed as one of two rows of a batch."""
+    put = command.PUT, "t", "k", (command.REVISION, 1), command.pack_value(2)
+    check = command.CHECK, command.EXPIRY_TABLE, command.expiry_key("t", "k"), (command.ABSENT,), None
+    update = command.batch([put, check])
+
+    (entry,) = search._in_frame(None, frame_of(update).header, [update], search.Query("t", "k"))
+
+    assert (entry.matches, entry.rows) == (1, 1)
+
+
 @reader("backup/restore/entries.py")
 def a_restore_describes_it(applied):
     description = describe_command(applied.command)

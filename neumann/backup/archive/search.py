@@ -15,7 +15,17 @@ from neumann.backup.archive.compressed import compressed_error
 from neumann.backup.archive.log_keys import NO_END
 from neumann.backup.archive.reader import SegmentFile
 from neumann.errors import ColdObject, Corrupt, NeumannError
-from neumann.format.command import DELETE, PUT, Command, Operation, decode_body, is_expiry, operations_of
+from neumann.format.command import (
+    CHECK,
+    DELETE,
+    EXPIRY_TABLE,
+    PUT,
+    Command,
+    Operation,
+    decode_body,
+    is_expiry,
+    operations_of,
+)
 from neumann.format.frame import Frame, FrameHeader, Kind, walk
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.segment import SEGMENT_HEADER_BYTES
@@ -39,7 +49,7 @@ class Entry(NamedTuple):
 
     Attributes:
         matches: The number of its rows that match.
-        rows: The number of all its rows.
+        rows: The number of its rows, without the check of the expiry that an `update` adds.
         conditional: Whether it has a condition, and so may have changed nothing.
     """
 
@@ -154,7 +164,7 @@ def _in_frame(
                 table,
                 key,
                 matches=len(matching),
-                rows=len(rows),
+                rows=sum(row[:2] != (CHECK, EXPIRY_TABLE) for row in rows),
                 conditional=conditional,
             )
 
