@@ -36,6 +36,7 @@ from bench.harness.measured import Measured, Round, print_round, progress
 from bench.harness.stage import OURS, Stage
 from tests.support import remotes
 from tests.support.cluster import BIN, Cluster, Member
+from tests.support.repositories import created
 
 _ROWS = 1_000_000
 _ROWS_QUICK = 100_000
@@ -137,7 +138,7 @@ def _rates(stage: Stage, cluster: Cluster, repository: Path, seed: int) -> dict[
 def _start_full_backup(leader: Member, repository: Path) -> subprocess.Popen[bytes]:
     """Empty the repository, so that every file has to be copied, and start a backup into it."""
     shutil.rmtree(repository, ignore_errors=True)
-    repository.mkdir()
+    created(repository)
     environ = {**os.environ, "NEUMANN_ADMIN": leader.admin_url}
     return subprocess.Popen(_backup_command(str(repository)), env=environ, stdout=subprocess.DEVNULL)
 

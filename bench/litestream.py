@@ -41,6 +41,7 @@ from bench.harness.stage import OURS, THEIRS, Stage
 from tests.support import shop
 from tests.support.cluster import BIN, must
 from tests.support.process import Process
+from tests.support.repositories import created
 from tests.support.shop import Order
 
 _ROWS = 200_000
@@ -266,7 +267,7 @@ def _read_theirs(directory: Path) -> Rows:
 
 _SIDES = {
     OURS: _Side(
-        protected=lambda data, repo: closing(shared_stores.Neumann(data, protect=repo)),
+        protected=lambda data, repo: closing(shared_stores.Neumann(data, protect=created(repo))),
         changes=".",
         restore=_restore_ours,
         read=_read_ours,

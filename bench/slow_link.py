@@ -107,7 +107,7 @@ def _run_case(root: Path, case: Case) -> dict[str, float]:
         Cluster(root / name, ["n1"], {"backup": {"protect": f"{location}/repo"}}) as cluster,
     ):
         node = S3Node(cluster, environ)
-        node.start("--bootstrap")
+        node.start_new()
 
         if case.is_new:
             step("protect", lambda: _import_and_protect(node, case.megabytes))

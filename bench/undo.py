@@ -25,6 +25,7 @@ from bench.harness.measured import Measured, Round, growth, print_round, progres
 from bench.harness.stage import OURS, Stage
 from bench.memory import mib
 from tests.support import shop
+from tests.support.repositories import created
 
 _ROWS = 1_000_000
 _QUICK_ROWS = 20_000
@@ -39,7 +40,7 @@ def measure(stage: Stage) -> Measured:
     """
     rows = _QUICK_ROWS if stage.quick else _ROWS
     root = stage.root / "undo"
-    (root / "backups").mkdir(parents=True)
+    created(root / "backups")
     repo = neumann.Repository(root / "backups")
     rng = random.Random(1)
     rounds: list[Round] = []

@@ -92,7 +92,7 @@ class _Neumann:
             "unpinned": _disk_usage(file for file in files if not file.is_relative_to(snapshots)),
         }
 
-        backup = await self._db.backup(self._repository)
+        backup = await self._db.backup(self._repository, init=True)  # Earlier releases lack `create`.
         self._backed_up_bytes += backup.moved_bytes
         return sizes | {"backup": backup.bytes}
 

@@ -24,6 +24,7 @@ from neumann.backup.files.repository import CHECK
 from neumann.env.disk import RealDisk
 from neumann.storage.snapshot.publish import open_published
 from neumann.storage.store.manifests import load_newest
+from tests.support.repositories import created
 
 TABLE = "orders"
 TIMEOUT_S = 3600.0
@@ -85,7 +86,7 @@ def grow(root: Path, megabytes: int) -> GrownStore:
     data = root / "data"
     repo = root / "repo"
     rows = megabytes * 1_000_000 // _VALUE_BYTES
-    repo.mkdir(parents=True)
+    created(repo)
 
     progress(f"store_size: writing {megabytes:,} MB")
     with neumann.sync.open(data, timeout_s=TIMEOUT_S) as db:

@@ -36,6 +36,7 @@ from neumann.backends.keys import create_key_file
 from tests.support import remotes
 from tests.support.cluster import BIN, Cluster, must
 from tests.support.process import own_children, process_tree
+from tests.support.repositories import created
 
 _TABLE = "rows"
 _WRITERS = 4
@@ -65,7 +66,7 @@ class Repository(NamedTuple):
 
 @contextmanager
 def _directory(root: Path) -> Iterator[Repository]:
-    (path := root / "repository").mkdir()
+    path = created(root / "repository")
 
     @contextmanager
     def unmounted() -> Iterator[None]:
@@ -97,7 +98,9 @@ def _encrypted_s3(root: Path) -> Iterator[Repository]:
             yield
             os.kill(pid, signal.SIGCONT)
 
-        settings = {"protect": f"s3://{remotes.BUCKET}/repository", "encryption_key_file": key_file}
+        location = f"s3://{remotes.BUCKET}/repository"
+        must([BIN / "neumann-admin", "repo-create", "--repo", location], minio.environ)
+        settings = {"protect": location, "encryption_key_file": key_file}
         yield Repository(settings, minio.environ, hung)
 
 

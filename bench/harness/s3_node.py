@@ -33,6 +33,12 @@ class S3Node(NamedTuple):
         with _STARTING:
             self.cluster.start(*flags, launcher=["env", *variables, str(BIN / "neumann")])
 
+    def start_new(self) -> None:
+        """Create the repository, and start a new store."""
+        environ = {**self.environ, **self.cluster.members[0].environ}
+        must([str(BIN / "neumann-admin"), "repo-create"], environ, timeout_s=TIMEOUT_S)
+        self.start("--bootstrap")
+
     def get(self, path: str) -> Any:
         """Return the response to a GET on the server's HTTP interface."""
         return self.cluster.members[0].must_request("GET", path)
@@ -85,5 +91,5 @@ def running(
             node.restore(cluster.members[0].data)
             node.start()
         else:
-            node.start("--bootstrap")
+            node.start_new()
         yield node

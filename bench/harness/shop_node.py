@@ -31,6 +31,7 @@ from neumann.format.names import Paths
 from tests.support import shop
 from tests.support.cluster import BIN, must
 from tests.support.ports import free_ports
+from tests.support.repositories import created
 
 _FLUSHES = 5
 _FLUSH_ROWS = 9000
@@ -43,7 +44,7 @@ _PAUSE_S = 0.001
 def measure(repo: Path, root: Path, rows: int) -> dict[str, float]:
     """Restore the repository below `root`, and measure a node process on it."""
     data, backups = root / "data", root / "backups"
-    backups.mkdir(parents=True)
+    created(backups)
     neumann.Repository(repo).restore(data, until="latest", as_new_cluster=True)
     figures = _memory(data, rows)
 

@@ -24,6 +24,7 @@ from tests.campaigns.losses.scenario import Disasters, Place
 from tests.support import programs, remotes
 from tests.support.cluster import BIN, Cluster, must
 from tests.support.environment import environment
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -84,13 +85,14 @@ def test_an_encrypted_cluster_is_protected_destroyed_and_restored(
 ):
     sections = {"backup": {"protect": location, "encryption_key_file": key_file}}
     with environment(minio.limited_to(policy)), Cluster(tmp_path / "cluster", sections=sections) as cluster:
+        created(location)
         cluster.start("--bootstrap")
 
         # Destroy the cluster under a steady load of writes, and restore it from the bucket.
         loss = Disasters(cluster, Place(location, {}, None)).strike(Random(1), "steady", (1.0, 1.0))
         assert loss.acknowledged > loss.lost
         cluster.members[0].must_admin("archive-check")
-        assert list(S3Backend(location).list()) == ["encrypted"]
+        assert sorted(S3Backend(location).list()) == ["encrypted", "neumann-repository"]
 
 
 def aws_profile(name, environ):
@@ -110,7 +112,9 @@ def test_the_off_site_job_writes_only_its_record_at_the_source(minio, policy, lo
 
     # Fill the source repository.
     with environment(minio.environ):
-        with neumann.sync.open(tmp_path / "data", protect=source, encryption_key_file=key_file) as db:
+        with neumann.sync.open(
+            tmp_path / "data", protect=created(source), encryption_key_file=key_file
+        ) as db:
             db.put("t", "k", 1)
             db.backup(source)
         must([BIN / "neumann-admin", "backup-verify", "--repo", source, "--encryption-key-file", key_file])

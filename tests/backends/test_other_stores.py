@@ -21,6 +21,7 @@ from tests.support import programs, remotes
 from tests.support.cluster import Cluster
 from tests.support.environment import environment
 from tests.support.ports import free_ports
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.release
 
@@ -118,7 +119,7 @@ def test_a_multipart_upload_is_read_back(store):
 
 def test_a_cluster_is_protected_destroyed_and_restored(store, tmp_path):
     location = f"s3://{remotes.BUCKET}/cluster"
-    with Cluster(tmp_path / "cluster", sections={"backup": {"protect": location}}) as cluster:
+    with Cluster(tmp_path / "cluster", sections={"backup": {"protect": created(location)}}) as cluster:
         cluster.start("--bootstrap")
 
         # Destroy the cluster under a steady load of writes, and restore it from the bucket.

@@ -13,6 +13,7 @@ from neumann.errors import RefusedByState, WrongHistory
 from tests.support.cli import Server, run_admin
 from tests.support.cluster import Cluster
 from tests.support.months import files_in
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -55,7 +56,7 @@ def test_a_disk_copy_stores_no_backup_next_to_the_log_of_the_original(tmp_path, 
 
 def test_an_empty_mount_point_is_written_to_only_after_the_remedy(tmp_path, monkeypatch):
     repo = tmp_path / "repo"
-    repo.mkdir()
+    created(repo)
     sections = {"backup": {"protect": str(repo), "backup_every": 0}}
     with Cluster(tmp_path / "cluster", ids=["n1"], sections=sections) as cluster:
         cluster.start("--bootstrap")
@@ -70,7 +71,7 @@ def test_an_empty_mount_point_is_written_to_only_after_the_remedy(tmp_path, monk
 
         # An unmounted volume leaves an empty directory.
         repo.rename(tmp_path / "unmounted")
-        repo.mkdir()
+        created(repo)
 
         refused = admin("backup-create", "--repo", repo)
         assert refused.code == RefusedByState.exit_code

@@ -25,6 +25,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NotFound, RefusedByState
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend, Storage
 from tests.support.months import DAY, Months, files_in
+from tests.support.repositories import created
 
 # Files such as a NAS, macOS or an operator's tools leave. Some resemble neumann's own names.
 FOREIGN = {
@@ -177,7 +178,9 @@ def test_system_files_do_not_make_an_empty_mount_point_a_copy(months):
 @pytest.mark.integration
 def test_a_new_store_starts_in_a_repository_that_has_only_system_files(tmp_path):
     add_files(tmp_path / "repo", ["wal/.DS_Store", "snapshots/@eaDir/x", "records/check/Thumbs.db"])
-    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", restore_if_missing=True) as db:
+    with neumann.sync.open(
+        tmp_path / "data", protect=created(tmp_path / "repo"), restore_if_missing=True
+    ) as db:
         db.put("t", "a", 1)
         db.wait_protected()
 

@@ -43,6 +43,7 @@ from tests.support.cli import run_admin
 from tests.support.histories import T0, segment_files
 from tests.support.many_starts import put, write_log, write_starts
 from tests.support.months import DAY, Months
+from tests.support.repositories import created
 
 ONE_DAY = Keep(snapshot_days=1, full_days=1, weekly_days=1)
 
@@ -397,7 +398,7 @@ def test_a_record_that_is_newer_than_the_listing_is_not_a_loss(months):
 
 @pytest.mark.integration
 def test_the_record_of_a_lost_backup_counts_without_any_log(tmp_path):
-    (tmp_path / "repo").mkdir()
+    created(tmp_path / "repo")
     with neumann.sync.open(tmp_path / "data") as db:
         for key in ("first", "second"):
             db.put("t", key, 1)

@@ -25,6 +25,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap
 from tests.support.cli import run_admin
 from tests.support.months import Months
+from tests.support.repositories import created
 
 # The files that can show that a timeline existed.
 TRACES = {
@@ -183,7 +184,7 @@ def test_the_directory_of_the_previous_run_is_not_served(tmp_path, monkeypatch):
         return neumann.sync.open(tmp_path / name, protect=repo, restore_if_missing=True, timeout_s=60)
 
     repo = tmp_path / "repo"
-    repo.mkdir()
+    created(repo)
     for run in ("first", "second"):
         earlier = set(repo.glob("wal/*"))
         with start(run) as db:

@@ -40,6 +40,7 @@ from tests.support.bits import flip
 from tests.support.histories import T0
 from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE
 from tests.support.months import DAY, Months, in_memory
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -92,7 +93,7 @@ class Backups:
 
 @pytest.fixture(params=["plain", "encrypted"])
 def backups(request, tmp_path):
-    (tmp_path / "repo").mkdir()
+    created(tmp_path / "repo")
     with neumann.sync.open(tmp_path / "data") as db:
         yield Backups(tmp_path, new_key_file(tmp_path) if request.param == "encrypted" else None, db)
 

@@ -23,6 +23,7 @@ from neumann.format import names
 from tests.backup.corrupting import corrupt
 from tests.support.histories import segment_files
 from tests.support.months import Months, files_in
+from tests.support.repositories import created
 
 
 @pytest.fixture
@@ -149,7 +150,7 @@ def test_a_corrupt_history_file_that_the_source_cannot_replace_fails_the_copy(mo
 @pytest.mark.integration
 def test_no_backup_is_stored_beside_a_log_that_has_vanished(tmp_path):
     """Only the repository's record shows that the log was archived here."""
-    (tmp_path / "repo").mkdir()
+    created(tmp_path / "repo")
     with neumann.sync.open(tmp_path / "data") as db:
         db.put("t", "k", 1)
         db.backup(tmp_path / "repo")

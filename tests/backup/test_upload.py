@@ -26,6 +26,7 @@ from tests.cli.breakpoints import admin_held_at
 from tests.support import remotes
 from tests.support.cli import Admin, Server, run_admin
 from tests.support.cluster import BIN, Cluster
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -57,6 +58,7 @@ def admin(server: Server, monkeypatch: pytest.MonkeyPatch) -> Admin:
 def test_the_next_backup_moves_only_what_changed(
     server: Server, admin: Admin, location: str, repository: RepositoryFiles
 ) -> None:
+    created(location)
     first = admin("backup-create", "--repo", location, "--name", "first", "--format", "json")
     assert first.code == 0, first
     assert first.json["moved_bytes"] == first.json["bytes"] > 100_000
@@ -94,7 +96,7 @@ def test_the_next_backup_moves_only_what_changed(
 
 def test_killed_backups_and_two_at_once_do_no_harm(server: Server, admin: Admin, tmp_path: Path) -> None:
     """The remains of a killed backup are not a backup, and are reused. They are cleaned up a day later."""
-    (tmp_path / "repo").mkdir()
+    created(tmp_path / "repo")
     repository = RepositoryFiles(Backends(RealDisk()), f"{tmp_path}/repo", b"x")
     command = [BIN / "neumann-admin", "backup-create", "--repo", f"{tmp_path}/repo", "--format", "json"]
     environ = {**os.environ, "NEUMANN_ADMIN": server.admin_url}
@@ -132,7 +134,7 @@ def test_a_table_file_marked_for_deletion_gets_its_own_copy(
     """`expire` may delete a marked file from the shared tables/ at any time."""
     for name, value in bucket.environ.items():
         monkeypatch.setenv(name, value)
-    location = f"s3://{remotes.BUCKET}/condemned"
+    location = created(f"s3://{remotes.BUCKET}/condemned")
     repository = RepositoryFiles(Backends(RealDisk()), location, b"x")
 
     assert admin("backup-create", "--repo", location).code == 0
@@ -155,25 +157,25 @@ def test_a_table_file_marked_for_deletion_gets_its_own_copy(
 
 def test_without_a_majority_the_newest_backup_is_named(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path)
-    (tmp_path / "repo").mkdir()
+    created(tmp_path / "repo")
     with cluster:
         cluster.start("--bootstrap")
         cluster.wait_voters(3)
-        created = json.loads(
+        first = json.loads(
             cluster["n1"].must_admin("backup-create", "--repo", tmp_path / "repo", "--format", "json")
         )
-        assert created["counted_by"] != "n1"
+        assert first["counted_by"] != "n1"
 
         for name in ("n2", "n3"):
             cluster[name].kill()
         result = cluster["n1"].admin("backup-create", "--repo", tmp_path / "repo", "--timeout", "3")
         assert result.code == Unavailable.exit_code, result
-        assert f"the newest backup is {created['id']}, of " in result.err, result
+        assert f"the newest backup is {first['id']}, of " in result.err, result
 
 
 def test_a_corrupt_table_file_is_uploaded_again(server: Server, admin: Admin, tmp_path: Path) -> None:
     """Backups share the file. A new backup reads only its end, which is intact here."""
-    create = ("backup-create", "--repo", tmp_path, "--format", "json")
+    create = ("backup-create", "--repo", created(tmp_path), "--format", "json")
     assert admin(*create).code == 0
     largest = max(tmp_path.rglob("*.table"), key=lambda path: path.stat().st_size)
     data = bytearray(largest.read_bytes())

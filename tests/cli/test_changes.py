@@ -21,6 +21,7 @@ import neumann.sync
 from neumann.backends.keys import create_key_file
 from neumann.errors import BadInput, BeyondArchive, ConditionFailed
 from neumann.format.command import pack_value
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -39,7 +40,7 @@ def db(root):
     root.mkdir()
     create_key_file(str(root / "key"))
     options = {"encryption_key_file": root / "key", "upload_interval": 60, "timeout_s": 60}
-    with neumann.sync.open(root / "data", protect=root / "backups", **options) as store:
+    with neumann.sync.open(root / "data", protect=created(root / "backups"), **options) as store:
         store.wait_protected()
         yield store
 
@@ -180,7 +181,7 @@ def test_the_lines_of_a_history_tell_an_expiry_from_a_delete(run, db, tmp_path):
 def test_ten_digits_are_an_index_as_after_a_restore(admin, tmp_path):
     """Revisions jump ahead at a restore. Such a large number in --from is still read as an index."""
     repository = tmp_path / "backups"
-    with neumann.sync.open(tmp_path / "data", protect=repository) as first:
+    with neumann.sync.open(tmp_path / "data", protect=created(repository)) as first:
         first.put("t", "k", 0)
     neumann.Repository(repository).restore(tmp_path / "data", until="latest")
 
@@ -304,7 +305,7 @@ def test_the_undo_of_a_field_is_exact_and_by_value_repeats_the_revert(admin, run
 
 def test_a_stopped_store_is_reverted_and_its_next_start_uploads_that(admin, tmp_path, caplog):
     repository = tmp_path / "backups"
-    with neumann.sync.open(tmp_path / "data", protect=repository, timeout_s=60) as store:
+    with neumann.sync.open(tmp_path / "data", protect=created(repository), timeout_s=60) as store:
         since = store.put("t", "k", "good")
         store.delete("t", "k")
         store.wait_protected(60)
@@ -330,7 +331,9 @@ def test_a_stopped_store_is_reverted_and_its_next_start_uploads_that(admin, tmp_
 def test_the_revert_of_a_restored_directory_is_a_run(admin, tmp_path):
     """The writes of the revert are recorded under the writer name `revert`."""
     repository, restored = tmp_path / "backups", tmp_path / "restored"
-    with neumann.sync.open(tmp_path / "data", protect=repository, timeout_s=60, writer="job") as store:
+    with neumann.sync.open(
+        tmp_path / "data", protect=created(repository), timeout_s=60, writer="job"
+    ) as store:
         store.put("t", "k", "wrong")
     neumann.Repository(repository).restore(restored, until="latest")
 

@@ -29,6 +29,7 @@ from neumann.errors import (
     Unavailable,
 )
 from tests.support.cluster import Cluster
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -111,7 +112,9 @@ def test_the_directory_names_repository_key_and_retention_and_a_copy_opens(admin
     create_key_file(str(key))
     row = "t", "--key-json", '["ann", 43]', "--data-dir", data
 
-    with neumann.sync.open(data, protect=tmp_path / "repo", encryption_key_file=key, keep_min=9) as db:
+    with neumann.sync.open(
+        data, protect=created(tmp_path / "repo"), encryption_key_file=key, keep_min=9
+    ) as db:
         assert admin("put", *row, "-5").code == 0
         db.wait_protected(60)
 

@@ -14,6 +14,7 @@ from neumann.backends.keys import create_key_file
 from neumann.errors import StorageFailed
 from neumann.format import names
 from tests.support.cluster import BIN
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -29,7 +30,7 @@ def directory(tmp_path_factory):
         pytest.skip("needs a mount namespace")
     root = tmp_path_factory.mktemp("full")
     (root / "small").mkdir()
-    (root / "repo").mkdir()
+    created(root / "repo")
     create_key_file(str(root / "key"))
 
     with neumann.sync.open(root / "data", shared=True, encryption_key_file=str(root / "key")) as db:
@@ -52,7 +53,7 @@ def run_beside_small_disk(directory, script):
 @pytest.mark.parametrize(
     "script",
     [
-        "neumann-admin backup --data-dir data --repo small",
+        "neumann-admin repo-create --repo small; neumann-admin backup --data-dir data --repo small",
         "neumann-admin export t --data-dir data --output small/rows",
         f"{FILL_IT}; neumann-admin drill {REPO} --textfile small/metrics",
         "TMPDIR=$PWD/small neumann-admin export t --data-dir data --output rows.csv",

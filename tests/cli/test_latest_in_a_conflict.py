@@ -13,6 +13,7 @@ from tests.support.cli import run_admin
 from tests.support.cluster import Cluster
 from tests.support.months import files_in
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -134,7 +135,7 @@ def test_a_check_and_a_pin_need_neither_a_quorum_nor_a_node(tmp_path):
         cluster.wait_voters(3)
         survivor, *others = cluster.members
 
-        (tmp_path / "backups").mkdir()
+        created(tmp_path / "backups")
         repo = ("--repo", tmp_path / "backups")
         survivor.must_admin("backup", *repo)
         for member in others:

@@ -7,6 +7,7 @@ import pytest
 import neumann.sync
 from neumann import Repository
 from neumann.errors import RefusedByState
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -14,8 +15,8 @@ pytestmark = pytest.mark.integration
 @pytest.fixture
 def original(tmp_path):
     """A repository with the backups "first" and "second", and a wal/, of a store without `protect`."""
-    path = tmp_path / "original"
-    (path / "wal").mkdir(parents=True)
+    path = created(tmp_path / "original")
+    (path / "wal").mkdir()
     with neumann.sync.open(tmp_path / "data") as db:
         for name in ("first", "second"):
             db.put("t", name, 1)

@@ -21,14 +21,15 @@ from tests.support.aged_repository import time_of, write_aged
 from tests.support.cli import Server, contents_of
 from tests.support.cluster import BIN, run
 from tests.support.programs import require
+from tests.support.repositories import created
 
 
 @pytest.fixture(scope="module")
 def stores(tmp_path_factory):
     """A directory with the store `data`, its backup in `repo`, the store `other`, and `documents`."""
     root = tmp_path_factory.mktemp("stores")
-    for name in ("repo", "documents"):
-        (root / name).mkdir()
+    created(root / "repo")
+    (root / "documents").mkdir()
     (root / "documents/notes.txt").touch()
     with neumann.sync.open(root / "data") as db, neumann.sync.open(root / "other"):
         db.put("t", "a", 1)
@@ -166,7 +167,7 @@ def test_without_a_configuration_only_a_member_may_have_peers(restore, options, 
 @pytest.mark.integration
 def test_the_printed_command_works_once_the_application_is_stopped(admin, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    os.mkdir("repo")
+    created("repo")
     admin("key-create", "key")
     with neumann.sync.open("data", protect="repo", encryption_key_file="key") as db:
         db.restore_point("empty")

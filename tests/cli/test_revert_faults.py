@@ -28,6 +28,7 @@ from neumann.progress import no_progress
 from neumann.server.connections import _Refusal
 from neumann.sync.transport import finish
 from tests.support.cluster import BIN
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -37,7 +38,7 @@ MEMORY_LIMIT_BYTES = 400_000_000
 @pytest.fixture
 def db(tmp_path):
     """An embedded store in `<tmp_path>/data`, with the repository `<tmp_path>/backups`."""
-    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "backups", timeout_s=60) as store:
+    with neumann.sync.open(tmp_path / "data", protect=created(tmp_path / "backups"), timeout_s=60) as store:
         yield store
 
 

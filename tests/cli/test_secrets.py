@@ -17,6 +17,7 @@ from neumann.errors import BadInput, OutcomeUnknown
 from neumann.server.admin import HANDLERS
 from neumann.server.routes import routes_of
 from tests.support.cli import Server
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -62,7 +63,7 @@ def test_no_secret_is_shown_logged_or_stored(admin, tmp_path):
     server.start("--bootstrap")
     try:
         run("put", "t", "k", "1")
-        (tmp_path / "repo").mkdir()
+        created(tmp_path / "repo")
         run("backup-create", "--repo", tmp_path / "repo")
         run("archive-flush")
 

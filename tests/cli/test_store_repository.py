@@ -11,6 +11,7 @@ import pytest
 import neumann.sync
 from neumann.errors import BadInput
 from tests.support.months import Months
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -21,7 +22,7 @@ COMMANDS = "backup-list", "wal-list", "wal-search", "expire"
 def site(tmp_path_factory):
     """A directory with the stopped store `data`, and its repository `own backups`."""
     root = tmp_path_factory.mktemp("site")
-    with neumann.sync.open(root / "data", protect=str(root / "own backups")) as db:
+    with neumann.sync.open(root / "data", protect=str(created(root / "own backups"))) as db:
         db.put("t", "k", 1)
         db.wait_protected()
     return root

@@ -30,6 +30,7 @@ from neumann.errors import Paused, TooLarge
 from neumann.format.times import NS_PER_S
 from tests.support.pages import DOCS, blocks
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 GUIDE_DJANGO_SETTINGS, GUIDE_SCHEDULER_PROGRAM = (
     block.text for block in blocks(DOCS / "guides/frameworks.md")
@@ -174,7 +175,7 @@ def test_the_cache_follows_the_restore_of_its_cluster(tmp_path, free_ports):
     address = f"127.0.0.1:{free_ports(1)[0]}"
     cache = django.NeumannCache(f"neumann://{address}", {})
     repository = tmp_path / "repository"
-    repository.mkdir()
+    created(repository)
     with neumann.sync.open(tmp_path / "data", listen=address) as db:
         cache.set("hits", 0, None)
         db.backup(repository, name="good")

@@ -13,6 +13,7 @@ import pytest
 from neumann.errors import Corrupt, NotFound, Unavailable
 from tests.deploy import DEPLOY
 from tests.support.cluster import Cluster
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -26,7 +27,7 @@ def admin_of(node):
 
 def test_a_missing_mount_fails_the_check_but_a_corrupt_backup_does_not(tmp_path):
     repository, mount_point = tmp_path / "repository", tmp_path / "mnt"
-    repository.mkdir()
+    created(repository)
     mount_point.mkdir()
 
     # Take a backup, stop the node, and corrupt the backup.

@@ -25,6 +25,7 @@ from tests.support.ports import free_ports
 from tests.support.process import Process
 from tests.support.programs import require
 from tests.support.prometheus import RULES, Phase, evaluate, in_cluster, program, scrape
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -89,7 +90,7 @@ def test_the_dashboard_and_the_status_after_the_leader_has_died(tmp_path):
     queries = queries_of_panels(
         "Verdict", "Not archived", "Newest backup", "Behind the leader", "Peers heard"
     )
-    sections = {"backup": {"protect": str(tmp_path / "repo")}, "raft": {"election_timeout_ms": 1000}}
+    sections = {"backup": {"protect": str(created(tmp_path / "repo"))}, "raft": {"election_timeout_ms": 1000}}
 
     with Cluster(tmp_path, sections=sections) as cluster:
         cluster.start("--bootstrap")
@@ -195,7 +196,7 @@ def test_a_real_prometheus_watches_a_secure_cluster(tmp_path):
     (tmp_path / "neumann.token").write_text(credentials.create_token("prometheus", "metrics"))
     (tmp_path / "neumann-ca.pem").symlink_to(credentials.ca_file)
 
-    sections = {**ONE_LEADER, "backup": {"protect": str(repo), "copy_every": "7d"}}
+    sections = {**ONE_LEADER, "backup": {"protect": str(created(repo)), "copy_every": "7d"}}
     with Cluster(tmp_path, sections=sections, is_closed=True) as cluster, ExitStack() as stack:
         # Do everything for which the dashboard has a metric, apart from faults.
         cluster.start("--bootstrap")

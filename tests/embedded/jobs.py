@@ -8,6 +8,7 @@ import json
 import sys
 
 from tests.support.cluster import run
+from tests.support.repositories import created
 
 # Every job begins with this. `wait` runs a coroutine on an event loop that is otherwise idle.
 PREAMBLE = """
@@ -28,7 +29,8 @@ def settings_for(kind, root):
     "protect" is a shared store with `protect`. "command" is an in-process store with an `archive_command`,
     and "shared command" is a shared one.
     """
-    (root / "repo/wal").mkdir(parents=True, exist_ok=True)
+    if not (root / "repo").exists():
+        (created(root / "repo") / "wal").mkdir()
     if kind == "protect":
         settings = {"protect": str(root / "repo"), "restore_if_missing": True, "upload_interval": 60}
     else:

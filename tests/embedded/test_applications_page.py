@@ -19,6 +19,7 @@ from tests.procedures.readme import dialogue
 from tests.support.cluster import BIN, must, run
 from tests.support.pages import DOCS, blocks
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -101,7 +102,7 @@ def test_a_planned_deployment_leaves_no_write_to_replay(language, tmp_path):
     repository = tmp_path / "backups"
     here = ["env", "-C", tmp_path, PATH]
 
-    with neumann.sync.open(tmp_path / "data", protect=repository, backup_every=0) as db:
+    with neumann.sync.open(tmp_path / "data", protect=created(repository), backup_every=0) as db:
         revision = db.put("counters", "runs", 1)
         must([*here, *backup_command(language)])
     # The name of a backup begins with its log index.
@@ -121,7 +122,7 @@ def test_a_planned_deployment_leaves_no_write_to_replay(language, tmp_path):
 
 def test_a_fresh_repository_keeps_the_rows_and_drops_the_history(tmp_path):
     _, script = install(JOB_SECTION, tmp_path).split()
-    old, new = tmp_path / "old", tmp_path / "new"
+    old, new = created(tmp_path / "old"), tmp_path / "new"
 
     def run_job(repository):
         """Run the job, delete its data directory, and return its count of all runs."""
@@ -131,7 +132,7 @@ def test_a_fresh_repository_keeps_the_rows_and_drops_the_history(tmp_path):
 
     assert [run_job(old), run_job(old)] == [1, 2]
 
-    new.mkdir()
+    created(new)
     python, move_script, *_ = install(FRESH_REPOSITORY_SECTION, tmp_path).split()
     must(["env", "-C", tmp_path, PATH, python, move_script, old, new])
 
@@ -142,7 +143,7 @@ def test_a_fresh_repository_keeps_the_rows_and_drops_the_history(tmp_path):
 
 def test_a_fresh_repository_fails_its_check_until_it_has_a_backup(tmp_path):
     old, new, fresh = (tmp_path / name for name in ("old", "new", "fresh"))
-    with neumann.sync.open(tmp_path / "data", protect=old) as db:
+    with neumann.sync.open(tmp_path / "data", protect=created(old)) as db:
         db.put("counters", "runs", 1)
     neumann.Repository(old).restore(fresh, until="latest", as_new_cluster=True)
 

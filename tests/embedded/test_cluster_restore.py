@@ -12,6 +12,7 @@ import neumann.sync
 from neumann.errors import Unavailable
 from tests.support import bucket as buckets
 from tests.support.ports import free_ports
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -21,7 +22,12 @@ WAIT_S = 10
 
 def test_a_cluster_that_has_lost_all_directories_restores_itself(tmp_path):
     peers = {name: f"127.0.0.1:{port}" for name, port in zip("ab", free_ports(2), strict=True)}
-    settings = {"peers": peers, "protect": tmp_path / "backups", "restore_if_missing": True, "wait_s": 0}
+    settings = {
+        "peers": peers,
+        "protect": created(tmp_path / "backups"),
+        "restore_if_missing": True,
+        "wait_s": 0,
+    }
     # The first round starts a new cluster. The second starts without directories, and finds the row.
     for expected in ([], ["kept"]):
         with contextlib.ExitStack() as stack:
@@ -47,7 +53,9 @@ def slow_bucket(tmp_path, monkeypatch):
     """A local S3 server whose speed a test can limit. It holds a backup of 1 MB, which is one request."""
     repo = tmp_path / "bucket/repo"
     repo.parent.mkdir()
-    with neumann.sync.open(tmp_path / "old", protect=repo, node_id="a", backup_every=0, timeout_s=60) as db:
+    with neumann.sync.open(
+        tmp_path / "old", protect=created(repo), node_id="a", backup_every=0, timeout_s=60
+    ) as db:
         db.put("t", "k", VALUE)
         db.backup(repo)
         db.put("t", "other", 0)

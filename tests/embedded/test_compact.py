@@ -14,6 +14,7 @@ from neumann.env.disk import RealDisk
 from neumann.storage.store import compaction
 from neumann.storage.store.manifests import load_newest
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -129,7 +130,7 @@ def test_200_short_runs_do_not_pile_up_table_files(tmp_path, live_mb):
 )
 async def test_an_automatic_restore_finishes_only_a_small_pending_merge(tmp_path, live_mb):
     for name in "idle", "pending":
-        (tmp_path / name).mkdir()
+        created(tmp_path / name)
 
     # Take one backup without a merge, and one while a full merge is pending.
     async with neumann.open(tmp_path / "data", timeout_s=120) as db:

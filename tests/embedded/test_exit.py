@@ -9,6 +9,7 @@ import pytest
 
 import neumann.sync
 from tests.support.cluster import run
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -51,7 +52,7 @@ def test_a_handler_from_before_the_open_can_write(tmp_path, program, shared):
 def test_the_write_of_a_handler_reaches_the_repository(tmp_path):
     repository = str(tmp_path / "repository")
 
-    run_cleanly(SYNC_WRITE_AT_EXIT, tmp_path / "data", json.dumps({"protect": repository}))
+    run_cleanly(SYNC_WRITE_AT_EXIT, tmp_path / "data", json.dumps({"protect": created(repository)}))
 
     with neumann.sync.open(tmp_path / "restored", protect=repository, restore_if_missing=True) as db:
         assert db.get("t", "k").value == "finished"

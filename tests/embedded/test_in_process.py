@@ -29,6 +29,7 @@ from neumann.runtime import real_env
 from tests.embedded.driving import run_program
 from tests.node.replica.expiring import Clock
 from tests.support.cluster import Cluster
+from tests.support.repositories import created
 
 ROOT = Path(__file__).resolve().parents[2]
 F_FULLFSYNC = 51  # its value on macOS
@@ -178,7 +179,7 @@ for run, protect in enumerate(("", "backups")):
             db.backup(protect)
 print(neumann.Repository("backups").restore("restored", until="latest").rows)
 """
-    (tmp_path / "backups").mkdir()
+    created(tmp_path / "backups")
 
     # The program prints the number of rows after each run, and in the restore.
     assert run_program(code, cwd=tmp_path).stdout == "1\n2\n2\n"

@@ -12,6 +12,7 @@ import neumann.sync
 from neumann.errors import Unavailable
 from tests.embedded.outage import Outage, is_uploaded
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -26,7 +27,7 @@ async def test_close_raises_but_never_replaces_the_error_of_the_block(tmp_path):
     """The stores run concurrently, because each retries for its full time."""
 
     def close_sync_store_in_outage(name, block_error):
-        with neumann.sync.open(tmp_path / name, protect=tmp_path / f"{name}-repo") as db:
+        with neumann.sync.open(tmp_path / name, protect=created(tmp_path / f"{name}-repo")) as db:
             write_in_outage(db, tmp_path / f"{name}-repo")
             if block_error:
                 raise block_error
@@ -40,7 +41,7 @@ async def test_close_raises_but_never_replaces_the_error_of_the_block(tmp_path):
                 raise block_error
 
     async def close_again_after_cancellation(name):
-        db = await neumann.open(tmp_path / name, protect=tmp_path / f"{name}-repo")
+        db = await neumann.open(tmp_path / name, protect=created(tmp_path / f"{name}-repo"))
         await db.wait_protected()
         Outage(tmp_path / f"{name}-repo")
         await db.put("t", "k", 1)
@@ -73,7 +74,7 @@ async def test_close_raises_but_never_replaces_the_error_of_the_block(tmp_path):
 
 async def test_close_outlasts_a_short_outage_and_ignores_one_without_writes(tmp_path):
     data, repository = tmp_path / "data", tmp_path / "repo"
-    db = await neumann.open(data, protect=repository)
+    db = await neumann.open(data, protect=created(repository))
     while not (await db.status()).protection.last_verification:
         await asyncio.sleep(0.02)
 

@@ -39,6 +39,7 @@ from neumann.runtime import file_env
 from tests.embedded.driving import DAY_S, SHIFTED_CLOCK, keys
 from tests.support.apps import cluster_settings, node_pid
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -107,7 +108,7 @@ def template(tmp_path_factory):
     root = tmp_path_factory.mktemp("leftover")
     write_locally(root / "blank")
     copy(root / "blank", root / "A")
-    run_on(root / "A", "a", protect=root / "repo")
+    run_on(root / "A", "a", protect=created(root / "repo"))
     copy(root / "repo", root / "repo-before-B")
     run_on(root / "B", "b", protect=root / "repo")
     return root
@@ -291,22 +292,6 @@ def test_an_empty_directory_is_restored_after_a_failure_that_followed_setting_it
         db.snapshot()
     set_aside(file_env(), os.path.abspath("foreign"))
     assert run_on("foreign") == ["a", "b"]
-
-
-@pytest.mark.parametrize(
-    ("name", "repository", "warning_count"),
-    [
-        pytest.param("new", "unmounted/repo", 1, id="new without backups"),
-        pytest.param("blank", "unmounted/repo", 1, id="blank without backups"),
-        pytest.param("new", "repo", 0, id="new with backups"),
-        pytest.param("B", "repo", 0, id="B with backups"),
-    ],
-)
-def test_only_an_empty_start_logs_that_it_found_no_backups(name, repository, warning_count, tmp_path, caplog):
-    run_on(name, protect=tmp_path / repository)
-    warnings = [record.getMessage() for record in caplog.records if record.name == "neumann.empty_start"]
-    assert len(warnings) == warning_count
-    assert all(str(tmp_path / repository) in warning for warning in warnings)
 
 
 def test_rows_of_another_cluster_are_refused():

@@ -9,13 +9,14 @@ import pytest
 import neumann.sync
 from neumann.errors import NotFound
 from tests.embedded.driving import keys, run_admin_process
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
 
 def test_the_remedy_restores_a_backup(tmp_path):
     data, repo = tmp_path / "data", tmp_path / "repo"
-    with neumann.sync.open(data, protect=repo, restore_if_missing=True) as db:
+    with neumann.sync.open(data, protect=created(repo), restore_if_missing=True) as db:
         db.put("t", "a", 1)
         db.wait_protected()
         backup = db.backup(repo)

@@ -16,6 +16,7 @@ import neumann.sync
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState
 from neumann.offline.tools.verify_directory import verify_directory
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -50,7 +51,7 @@ def count_rows(data, **options):
 @pytest.mark.parametrize("is_protected", [False, True])
 def test_open_refuses_and_prints_a_command_that_keeps_every_row(tmp_path, is_protected):
     data, repo = tmp_path / "my data", tmp_path / "repo"
-    repo.mkdir()
+    created(repo)
     options = {"protect": str(repo), "restore_if_missing": True} if is_protected else {}
     create_store_without_vote(data, **options)
 
@@ -82,7 +83,7 @@ def test_a_store_with_a_repository_is_also_given_a_python_call(tmp_path):
     """Bug: the refusal named only a command, which the base installation cannot run."""
     data, key = tmp_path / "my data", tmp_path / "key"
     neumann.Repository.key_create(key)
-    options = {"protect": tmp_path / "repo", "encryption_key_file": key, "node_id": "app"}
+    options = {"protect": created(tmp_path / "repo"), "encryption_key_file": key, "node_id": "app"}
     create_store_without_vote(data, **options)
     (data / "raft/identity").unlink()
 

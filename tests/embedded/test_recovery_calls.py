@@ -21,6 +21,7 @@ from neumann.errors import BadInput, BeyondArchive, RefusedByState, Unavailable,
 from tests.embedded.driving import keys
 from tests.support.apps import cluster_settings
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -35,7 +36,7 @@ def repo(tmp_path, monkeypatch):
 @pytest.fixture
 def stopped(repo):
     """The closed store "data", with the row "old", the restore point "before", and the row "new"."""
-    with neumann.sync.open("data", protect=repo) as db:
+    with neumann.sync.open("data", protect=created(repo)) as db:
         db.put("t", "old", 1)
         db.restore_point("before")
         db.put("t", "new", 1)
@@ -59,7 +60,7 @@ def wait_for_refused_upload(db):
 
 def test_a_backup_defaults_to_the_repository_and_key_of_the_store(repo):
     Repository.key_create("key")
-    with neumann.sync.open("data", protect=repo, encryption_key_file="key") as db:
+    with neumann.sync.open("data", protect=created(repo), encryption_key_file="key") as db:
         db.backup(name="application")
         with neumann.sync.open("data") as script:  # Only the node knows the settings.
             script.backup(name="script")
@@ -83,7 +84,7 @@ def test_a_store_without_a_repository_has_no_default(shared):
 def test_a_client_does_not_use_the_path_of_another_machine(repo):
     settings = cluster_settings("a")["a"]
     with (
-        neumann.sync.open("data", protect=repo, **settings),
+        neumann.sync.open("data", protect=created(repo), **settings),
         neumann.sync.connect(settings["listen"]) as client,
         pytest.raises(BadInput),
     ):
@@ -103,7 +104,7 @@ def test_a_refused_init_creates_no_directory(repo):
 def test_a_backup_elsewhere_reports_its_success_and_the_lost_repository(repo):
     """Bug: the error was "no response to op.archive_flush", and had no remedy."""
     shutil.rmtree(repo)
-    Path("usb").mkdir()
+    created("usb")
     db = neumann.sync.open("data", protect=repo, timeout_s=5)  # The node would respond after 30 s.
     wait_for_refused_upload(db)
 
@@ -121,7 +122,7 @@ def test_a_backup_elsewhere_reports_its_success_and_the_lost_repository(repo):
 @pytest.mark.usefixtures("stopped")
 def test_a_backup_of_a_store_that_is_open_without_protect_names_that_setting():
     """Bug: the error advised setting archive_command in a configuration file."""
-    Path("usb").mkdir()
+    created("usb")
     with neumann.sync.open("data") as db:
         with pytest.raises(RefusedByState) as refused:
             db.backup("usb")
@@ -214,25 +215,6 @@ def test_archive_stop_deletes_the_note_that_an_earlier_release_has_left():
         db.archive_stop("unprotected")
 
     assert not note.exists()
-
-
-# --- a new store -----------------------------------------------------------------------------------
-
-
-@pytest.mark.parametrize(
-    ("location", "warns"),
-    [("mnt", True), ("mnt/backups", True), ("typo/backups", True), ("backups", False)],
-    ids=["mount point", "below a mount point", "missing parent", "beside other files"],
-)
-def test_a_new_store_warns_of_a_volume_that_may_not_be_mounted(location, warns, tmp_path, caplog):
-    """Bug: without restore_if_missing, an empty store started silently."""
-    Path("mnt").mkdir()
-    for _ in range(2):  # The second start is not that of a new store.
-        neumann.sync.open("data", protect=tmp_path / location).close()
-
-    warnings = warnings_in(caplog, "neumann.empty_start")
-    assert len(warnings) == int(warns)
-    assert all("normal for a first start" in warning for warning in warnings)
 
 
 # --- Repository ------------------------------------------------------------------------------------

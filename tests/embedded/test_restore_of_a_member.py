@@ -19,6 +19,7 @@ from tests.support.cli import run_admin
 from tests.support.cluster import BIN, must
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
+from tests.support.repositories import created
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
@@ -29,7 +30,7 @@ INIT = "init-cluster", "--bootstrap", "--new-timeline"
 @pytest.mark.parametrize("tls", [True, pytest.param(False, marks=pytest.mark.release("procedures"))])
 def test_only_a_copy_of_a_running_member_is_replaced_beside_its_cluster(tmp_path, monkeypatch, tls):
     monkeypatch.chdir(tmp_path)
-    os.mkdir("repo")
+    created("repo")
     if tls:  # The machine also has a server, whose configuration says nothing about the members.
         (tmp_path / "server.toml").write_text(f'[node]\nid = "server"\ndata_dir = "{tmp_path}/server"\n')
         monkeypatch.setattr("neumann.cli.settings.DEFAULT_PATH", str(tmp_path / "server.toml"))

@@ -17,6 +17,7 @@ import neumann.sync
 from neumann.env.io_thread import RealIoThread
 from neumann.errors import BadInput, StorageFailed, Unavailable
 from tests.embedded.driving import run_program
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -28,7 +29,7 @@ def use(**settings):
         with neumann.sync.open("data", **settings) as db:
             db.put("t", "k", 1)
             db.snapshot()
-            os.makedirs("repo", exist_ok=True)
+            neumann.Repository("repo").create()
             db.backup("repo")
             print(db.get("t", "k").value)
     except neumann.NeumannError as error:
@@ -176,7 +177,7 @@ def test_a_read_error_in_a_past_state(tmp_path, monkeypatch):
     def fail(*_):
         raise OSError(errno.EIO, "Input/output error")
 
-    (tmp_path / "repo").mkdir()
+    created(tmp_path / "repo")
     with neumann.sync.open(tmp_path / "data") as db:
         db.put("t", "k", 1)
         db.backup(tmp_path / "repo")

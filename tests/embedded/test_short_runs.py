@@ -22,6 +22,7 @@ from neumann.storage.store.compaction import FAN
 from neumann.storage.store.manifests import load_newest
 from tests.support.pages import DOCS, blocks
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -36,7 +37,7 @@ def manifest_of(directory: Path) -> Manifest:
 def test_the_next_run_finishes_a_compaction(tmp_path, directory):
     repo = tmp_path / "repo"
     # Each backup writes a table file, and FAN files make a merge due. The run ends before it is installed.
-    with neumann.sync.open(tmp_path / "kept", protect=repo, backup_every=0) as db:
+    with neumann.sync.open(tmp_path / "kept", protect=created(repo), backup_every=0) as db:
         for number in range(FAN):
             db.put("t", f"row{number}", number)
             db.backup(repo)
@@ -54,7 +55,7 @@ def test_the_next_run_finishes_a_compaction(tmp_path, directory):
 def test_a_kept_directory_is_replaced_after_its_log_has_expired(tmp_path):
     repo = tmp_path / "repo"
     for directory in ("kept", "other"):
-        with neumann.sync.open(tmp_path / directory, protect=repo, restore_if_missing=True) as db:
+        with neumann.sync.open(tmp_path / directory, protect=created(repo), restore_if_missing=True) as db:
             db.put("t", directory, 1)
             db.wait_protected()
             wait_until(lambda: db.status().protection.window, "the timeline has its own base")

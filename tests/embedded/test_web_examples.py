@@ -22,6 +22,7 @@ from tests.support import remotes
 from tests.support.apps import cluster_settings, is_running, node_pid
 from tests.support.cluster import BIN, must
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -98,6 +99,7 @@ def test_three_fastapi_instances_with_tls_and_s3(tmp_path, monkeypatch):
     with contextlib.ExitStack() as stack:
         for name, value in stack.enter_context(remotes.store()).environ.items():
             monkeypatch.setenv(name, value)
+        created(backups)
         instances = {
             name: stack.enter_context(Instance(tmp_path / name, command, environ | {"NODE_ID": name}))
             for name in peers
@@ -168,7 +170,7 @@ def test_three_fastapi_instances_with_tls_and_s3(tmp_path, monkeypatch):
 )
 def test_flask_under_gunicorn_without_a_volume(tmp_path, preload):
     command = f"gunicorn {preload} --workers 3 --max-requests 30 --bind 127.0.0.1:{{port}} flask_service:app"
-    environ = {"BACKUPS": str(tmp_path / "backups"), "HOME": str(tmp_path)}
+    environ = {"BACKUPS": str(created(tmp_path / "backups")), "HOME": str(tmp_path)}
     with Instance(tmp_path / "data", command, environ) as app:
         app.start()
         with Load([app]) as load:

@@ -22,6 +22,7 @@ from neumann.errors import BeyondArchive, NotFound, WrongHistory, WrongKey
 from neumann.format import names
 from tests.embedded.driving import DAY_S, SHIFTED_CLOCK
 from tests.node.protection.simulated import new_history
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -76,7 +77,7 @@ def test_a_start_with_a_key_does_not_pass_over_a_claim_in_clear_text(tmp_path):
 
 
 def test_a_repository_that_has_lost_its_files_is_refused(tmp_path):
-    count_run(tmp_path / "first", tmp_path / "repo")
+    count_run(tmp_path / "first", created(tmp_path / "repo"))
 
     # Each of these remains shows that the repository once had writes.
     kept_patterns = [("claim/*", "*.history"), ("claim/*",), ("*.history",), ("used",)]
@@ -94,7 +95,7 @@ def test_backups_and_copies_of_another_cluster_respect_a_claim(tmp_path):
     claimed = tmp_path / "claimed"
     killed_first_start(claimed)
 
-    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "own") as db:
+    with neumann.sync.open(tmp_path / "data", protect=created(tmp_path / "own")) as db:
         db.wait_protected()
         with pytest.raises(WrongHistory):
             db.backup(claimed)

@@ -15,6 +15,7 @@ from neumann.env import helper_jobs
 from neumann.errors import NeumannError
 from neumann.node.protection.helper_jobs import EXPIRE_BACKUPS, TAKE_BACKUP, VERIFY_BACKUP
 from tests.support.process import own_children
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -25,7 +26,7 @@ def params(tmp_path_factory):
     data, backups = tmp_path_factory.mktemp("data"), tmp_path_factory.mktemp("backups")
     with neumann.sync.open(data) as db:
         db.put("t", "k", 1)
-        backup = db.backup(backups)
+        backup = db.backup(created(backups))
         timeline = db.status()["timeline"]
     config = encode_config(config_of(str(data), "embedded", {}))
     return {"config": config, "location": str(backups), "backup": backup.id, "timeline": timeline}

@@ -29,6 +29,7 @@ from tests.embedded.driving import run_admin_process
 from tests.support.bits import flip
 from tests.support.bucket import LOCATION, serving
 from tests.support.histories import Cluster
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -327,7 +328,7 @@ def test_a_sparse_diff_does_not_read_the_deleted_rows_between_its_own(tmp_path, 
     monkeypatch.setattr(adjacent, "GROUP_ROWS", 4)
     rng = random.Random(1)
     touched = KEYS[::199]  # Four keys, which are far apart.
-    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", backup_every=0) as db:
+    with neumann.sync.open(tmp_path / "data", protect=created(tmp_path / "repo"), backup_every=0) as db:
         for key in KEYS:
             db.put("t", key, rng.randbytes(10_000))
         db.backup(tmp_path / "repo")

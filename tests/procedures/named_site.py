@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from tests.support.cluster import BIN, ONE_LEADER, Cluster, CommandResult
 from tests.support.name_server import LIVE, NameServers
+from tests.support.repositories import created
 
 NODES = "127.0.0.5"
 """The address on which all nodes listen."""
@@ -127,7 +128,7 @@ def _prepare_cluster(cluster):
     cluster.start("--bootstrap")
     cluster.wait_voters(3)
     cluster["n1"].must_request("PUT", "/kv/t/k", "value")
-    (cluster.root / "backups").mkdir()
+    created(cluster.root / "backups")
     cluster["n1"].must_admin("backup", "--repo", cluster.root / "backups")
 
     cluster["n2"].stop()

@@ -21,6 +21,7 @@ from tests.support import remotes
 from tests.support.cli import run_admin
 from tests.support.cluster import BIN, ONE_LEADER, Cluster, run
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -87,7 +88,7 @@ class Site(Cluster):
         self.share = root / "share"
         self.rows = 0
         """How many rows `archive_a_row` has written."""
-        (self.share / "wal").mkdir(parents=True)
+        (created(self.share) / "wal").mkdir()
         self.s3 = f"s3://{remotes.BUCKET}/{uuid.uuid4()}"
         for name in ("key", "other-key"):
             create_key_file(str(root / name))
@@ -143,6 +144,9 @@ def test_a_mistake_is_named_before_a_failover(name, tmp_path, request, monkeypat
                 monkeypatch.setenv(variable, value)
 
     with Site(tmp_path) as site:
+        if "{s3}" in mistake.right.values():
+            created(site.s3)
+
         # Start the cluster with the mistake.
         n1, _, n3 = site.members
         for member in site.members:
@@ -200,7 +204,7 @@ def test_archive_check_writes_nothing_into_an_empty_mount_point(tmp_path, monkey
     create_key_file(key)
     for directory in (empty, tmp_path / "repo"):
         directory.mkdir()
-    backup = {"protect": str(tmp_path / "repo"), "encryption_key_file": key}
+    backup = {"protect": str(created(tmp_path / "repo")), "encryption_key_file": key}
     with Cluster(tmp_path, ("n1",), {"backup": backup}) as cluster:
         cluster.start("--bootstrap")
         cluster.wait_for(lambda status: status["verdict"] == "SAFE", "SAFE")

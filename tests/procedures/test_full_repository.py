@@ -15,6 +15,7 @@ from tests.support.cluster import BIN, must, run
 from tests.support.months import Months
 from tests.support.pages import DOCS
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 from tests.support.site import Site
 
 pytestmark = pytest.mark.integration
@@ -24,7 +25,7 @@ pytestmark = pytest.mark.integration
 def site(tmp_path):
     """A site whose repository is an empty tmpfs of 32 MiB."""
     site = Site(tmp_path, DOCS / "runbook.md", {})
-    site.repository.mkdir(parents=True)
+    created(site.repository)
     mount = ["mount", "-t", "tmpfs", "-o", "size=32m", "neumann-test", site.repository]
     if subprocess.run(mount, capture_output=True).returncode:
         pytest.skip("needs root, to mount a small tmpfs")

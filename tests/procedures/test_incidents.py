@@ -16,6 +16,7 @@ import neumann
 import neumann.sync
 from tests.support.cli import run_admin
 from tests.support.ports import free_ports
+from tests.support.repositories import created
 from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
@@ -194,7 +195,7 @@ def a_migration_runs_twice_at_once(shop):
 def store(tmp_path_factory):
     """A protected store that all cases share, with its address and its data directory."""
     root, address = tmp_path_factory.mktemp("shop"), f"127.0.0.1:{free_ports(1)[0]}"
-    with neumann.sync.open(root / "data", protect=root / "repo", listen=address, timeout_s=60) as db:
+    with neumann.sync.open(root / "data", protect=created(root / "repo"), listen=address, timeout_s=60) as db:
         yield db, address, root / "data"
 
 

@@ -24,6 +24,7 @@ from tests.support.cli import NEUMANN, run_admin
 from tests.support.cluster import BIN, Member, must
 from tests.support.ports import free_ports
 from tests.support.process import Process
+from tests.support.repositories import created
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
@@ -70,7 +71,7 @@ def site(tmp_path):
 @pytest.fixture
 def source(tmp_path):
     """The options that restore the repository of a closed embedded store, `old`, which has one row."""
-    (tmp_path / "repo").mkdir()
+    created(tmp_path / "repo")
     with neumann.sync.open(tmp_path / "old", node_id="n1", protect=tmp_path / "repo") as db:
         db.put("t", "k", 1)
         db.snapshot()
@@ -223,7 +224,7 @@ def test_an_unknown_store_has_a_placeholder(site, source, steps_of, paste, envir
 def test_an_embedded_store_with_its_own_id(source, steps_of, paste, tmp_path):
     steps = steps_of("restore", *source, "--data-dir", tmp_path / "old", "--start-paused")
 
-    with neumann.sync.open(tmp_path / "old", node_id="n1", protect=tmp_path / "repo") as db:
+    with neumann.sync.open(tmp_path / "old", node_id="n1", protect=created(tmp_path / "repo")) as db:
         assert paste(steps) == ["resume-writes", "status"]
         db.put("t", "k", 2)
 
@@ -292,7 +293,7 @@ def test_a_clone_of_an_embedded_store(site, source, steps_of, paste, tmp_path):
 
     steps = steps_of("restore", *source, *options)
 
-    with neumann.sync.open(site.data, node_id="n1", protect=site.repo) as db:
+    with neumann.sync.open(site.data, node_id="n1", protect=created(site.repo)) as db:
         assert paste(steps) == ["resume-writes", "archive-check"]
         db.put("t", "k", 2)
 

@@ -12,6 +12,7 @@ import shutil
 import pytest
 
 from tests.support.cluster import Cluster
+from tests.support.repositories import created
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
@@ -21,7 +22,7 @@ IN_RELEASE = pytest.mark.release("procedures")
 @pytest.fixture
 def cluster(tmp_path):
     """Three protected nodes, with the row `good` before the restore point `before`, and `bad` after it."""
-    (tmp_path / "repo").mkdir()
+    created(tmp_path / "repo")
     with Cluster(tmp_path, sections={"backup": {"protect": str(tmp_path / "repo")}}) as running:
         running.start("--bootstrap")
         running.wait_voters(3)

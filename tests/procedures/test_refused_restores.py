@@ -22,6 +22,7 @@ from tests.support.cli import run_admin
 from tests.support.cluster import CommandResult
 from tests.support.histories import Cluster
 from tests.support.months import Months
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -72,7 +73,7 @@ def test_a_target_outside_the_archive(cluster: Cluster, restore: Restore) -> Non
 def create_nightly_backup(tmp_path: Path) -> Path:
     """Create a repository with one backup, named "nightly", and no log. Returns its path."""
     repository = tmp_path / "backups"
-    repository.mkdir()
+    created(repository)
     with neumann.sync.open(tmp_path / "store") as db:
         db.put("t", "k", 1)
         db.backup(repository, name="nightly")
@@ -102,7 +103,7 @@ def test_a_missing_or_wrong_key(restore: Restore, tmp_path: Path, monkeypatch: p
     for path in (key, other_key):
         assert run_admin(("key-create", path), {}, monkeypatch).code == 0
     plain = create_nightly_backup(tmp_path)
-    repository.mkdir()
+    created(repository)
     assert neumann.Repository(plain).copy_to(neumann.Repository(repository, encryption_key_file=key)).ok
 
     assert_refused(restore("--repo", repository, *LATEST), EXIT_BAD_INPUT)

@@ -18,6 +18,7 @@ import pytest
 
 from tests.support.cluster import Cluster, Member
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 from tests.support.tiers import in_release
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
@@ -32,7 +33,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     The only row has the value "before" at the restore point `good`, and "after" since the members were
     replaced.
     """
-    (tmp_path / "repository").mkdir()
+    created(tmp_path / "repository")
     sections = {
         "backup": {"protect": str(tmp_path / "repository")},
         "raft": {"heartbeat_ms": 50, "election_timeout_ms": 1000},

@@ -21,6 +21,7 @@ from tests.support import programs, remotes
 from tests.support.cluster import BIN, Cluster, must
 from tests.support.pages import DOCS, blocks
 from tests.support.ports import free_ports
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -123,7 +124,7 @@ def test_the_lifecycle_rule_is_added_to_the_existing_ones(run_block):
     ("creation", "conversion"), [("key-create", "backup-copy"), ("key_create", "copy_to")]
 )
 def test_a_plain_repository_gets_an_encrypted_copy(run_block, tmp_path, creation, conversion):
-    (tmp_path / "backup").mkdir()
+    created(tmp_path / "backup")
     back_up_one_row(tmp_path / "data", str(tmp_path / "backup"))
     (tmp_path / "etc").mkdir()
 
@@ -140,7 +141,7 @@ def test_a_running_node_switches_to_the_encrypted_copy(run_block, tmp_path, monk
     for key in ("LISTEN", "ADMIN_LISTEN"):  # These would override the node's own addresses.
         monkeypatch.delenv(f"NEUMANN_NODE__{key}")
     plain, key_file = tmp_path / "backup", tmp_path / "etc/backup.key"
-    plain.mkdir()
+    created(plain)
     key_file.parent.mkdir()
     run_block("key-create")
 

@@ -17,6 +17,7 @@ import neumann.sync
 from neumann.errors import ArchiveGap
 from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, blocks
+from tests.support.repositories import created
 from tests.support.site import NODES, PageCommand, Site, dialogue
 from tests.support.tiers import in_release
 
@@ -52,7 +53,7 @@ class Rollback(Site):
 
     def archive_to(self, repository):
         """Create this repository, and configure every member to archive to it."""
-        repository.mkdir(parents=True)
+        created(repository)
         sections = {"backup": {"protect": str(repository)}}
         if self.archiving == "cp":
             (repository / "wal").mkdir()

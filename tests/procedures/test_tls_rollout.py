@@ -24,6 +24,7 @@ from neumann.env.tls import client_context
 from neumann.errors import Unauthorized, Unavailable
 from tests.support.cluster import BIN, Cluster, Member, must, run
 from tests.support.pages import DOCS
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.release("procedures")
 
@@ -113,7 +114,7 @@ async def writing(cluster: Cluster, **access: str) -> AsyncIterator[None]:
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Cluster]:
     """Three voters with `protect`, and without TLS or tokens."""
-    sections = {"backup": {"protect": str(tmp_path / "backups")}, "security": {"insecure": True}}
+    sections = {"backup": {"protect": str(created(tmp_path / "backups"))}, "security": {"insecure": True}}
     (tmp_path / "files").mkdir()
     with Cluster(tmp_path / "cluster", sections=sections, is_closed=False) as running:
         running.start("--bootstrap")

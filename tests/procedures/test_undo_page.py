@@ -21,6 +21,7 @@ import neumann
 import neumann.sync
 from tests.support.cluster import BIN, must, run
 from tests.support.pages import DOCS, blocks
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -38,6 +39,7 @@ VARYING = re.compile(r"\d[\w:.,@-]*")
 @pytest.fixture
 def db(tmp_path: Path) -> Iterator[neumann.sync.Store]:
     """An empty, protected store in `tmp_path`, whose writes have the writer name shop.py."""
+    created(tmp_path / "backups")
     with open_as("shop.py", tmp_path) as store:
         yield store
 
@@ -46,6 +48,7 @@ def db(tmp_path: Path) -> Iterator[neumann.sync.Store]:
 def shared_store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[neumann.sync.Store, Path]]:
     """A store and its data directory, for the tests that only preview a revert of their own writes."""
     directory = tmp_path_factory.mktemp("shared")
+    created(directory / "backups")
     with open_as("shop.py", directory) as store:
         yield store, directory / "data"
 

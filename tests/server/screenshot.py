@@ -13,6 +13,7 @@ import neumann.sync
 from tests.server.browser import Browser
 from tests.support.cluster import Cluster
 from tests.support.environment import isolate
+from tests.support.repositories import created
 
 README_PICTURE = Path(__file__).resolve().parents[2] / "docs" / "console.png"
 _TABLE = "orders"
@@ -112,7 +113,7 @@ def main() -> None:
 
     with tempfile.TemporaryDirectory(prefix="neumann-") as scratch:
         root = Path(scratch)
-        (root / "backups").mkdir()
+        created(root / "backups")
         sections = {"backup": {"protect": str(root / "backups")}}
         with Cluster(root, sections=sections) as cluster, Browser(root / "profile") as browser:
             cluster.start("--bootstrap")

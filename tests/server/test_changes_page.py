@@ -22,6 +22,7 @@ from neumann.offline.changes.helper_jobs import save_progress
 from tests.server.browser import Browser
 from tests.support.cluster import BIN, Cluster, must
 from tests.support.ports import free_ports
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -33,7 +34,7 @@ PHONE_WIDTH = 360
 def store(tmp_path_factory):
     """An embedded store with a WAL archive, and the URL of the page. Its path needs quoting in a shell."""
     root, address = tmp_path_factory.mktemp("store"), f"127.0.0.1:{free_ports(1)[0]}"
-    with neumann.sync.open(root / "it's data", admin_listen=address, protect=root / "repo") as db:
+    with neumann.sync.open(root / "it's data", admin_listen=address, protect=created(root / "repo")) as db:
         yield db, f"http://{address}/#changes"
 
 

@@ -7,6 +7,7 @@ count. `web.node` is a real node in this process (see conftest.py).
 import pytest
 
 from tests.support.cluster import ONE_LEADER, Cluster
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -17,7 +18,7 @@ TIME = "rows_counted_timestamp_seconds"
 async def test_the_count_of_the_newest_state_is_exported(web, tmp_path):
     node = web.node
     repository = tmp_path / "repository"
-    repository.mkdir()
+    created(repository)
     await web.request("PUT", "/kv/t/a", 1)
     old_snapshot = await node.admin.run("snapshot")
     await web.request("PUT", "/kv/t/b", 1)
@@ -51,7 +52,7 @@ def test_the_member_with_the_newest_count_has_the_rows_of_the_backup(tmp_path):
         values = dict(line.rsplit(" ", 1) for line in lines if line.startswith("neumann_"))
         return float(values[f"neumann_{TIME}"]), float(values[f"neumann_{ROWS}"])
 
-    (tmp_path / "repository").mkdir()
+    created(tmp_path / "repository")
     with Cluster(tmp_path, sections=ONE_LEADER) as cluster:
         cluster.start("--bootstrap")
         cluster.wait_voters(3)

@@ -8,6 +8,7 @@ On each machine, with its own NODE_ID and certificate:
 
     export NODE_ID=a PEERS=a=10.0.0.1:7878,b=10.0.0.2:7878,c=10.0.0.3:7878
     export DATA_DIR=data CERTS=certs BACKUPS=s3://backups/carts
+    neumann-admin repo-create --repo $BACKUPS    # only before the first start
     uvicorn fastapi_service:app --workers 2
 """
 

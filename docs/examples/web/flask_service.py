@@ -4,6 +4,7 @@ The store is backed up continuously, and an empty directory is restored from the
 instance at a time.
 
     export DATA_DIR=data BACKUPS=s3://backups/carts
+    neumann-admin repo-create --repo $BACKUPS    # only before the first start
     gunicorn --preload --workers 4 flask_service:app
 """
 

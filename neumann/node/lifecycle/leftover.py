@@ -38,7 +38,7 @@ from neumann.format.names import Paths
 from neumann.node.discovery.decision import Action, Decision
 from neumann.node.discovery.local_disk import look
 from neumann.node.lifecycle import protection_note, seen_rivals
-from neumann.node.lifecycle.restoring import check_repository, warn_of_empty_start
+from neumann.node.lifecycle.restoring import check_repository
 from neumann.node.lifecycle.unused_store import never_held_a_row
 from neumann.remedy import repository_options
 from neumann.storage.store.manifests import load_newest
@@ -134,11 +134,10 @@ def _compare_with_repository(
     first_action = None
     if is_empty:
         first_start = _first_start(env, config)
-        if config.backup.require_backups and not first_start.has_backups:
-            return DirectoryVerdict.KEPT  # There is nothing to restore, and the start will refuse this store.
+        if first_start.action is Action.WAIT and not (first_start.has_backups or first_start.public_reason):
+            return Unavailable(first_start.reason, remedy=first_start.remedy)  # There is no repository.
         first_action = first_start.action
     if first_action is Action.FORM:
-        warn_of_empty_start(config)
         return DirectoryVerdict.KEPT
 
     repository = open_repository(env, location, config.backup.encryption_key_file)
@@ -209,8 +208,8 @@ def set_aside(env: Env, root: str) -> None:
 def _first_start(env: Env, config: Config) -> Decision:
     """Return what `--bootstrap` without `restore_if_missing` would do with this repository.
 
-    That is FORM if the repository is missing or empty, and RESTORE if a cluster has claimed it but uploaded
-    nothing. Otherwise, and always with `require_backups`, it is WAIT.
+    That is FORM if the repository is created and unused, and RESTORE if a cluster has claimed it but uploaded
+    nothing. Otherwise it is WAIT.
     """
     return check_repository(env, config, Decision(Action.FORM, "", ""), bootstrap=True)
 

@@ -29,6 +29,7 @@ from neumann.runtime import file_env
 from neumann.storage.store.table_reader import Table
 from tests.support import bucket as buckets
 from tests.support.bits import flip
+from tests.support.repositories import created
 
 ROWS = {f"{number:03}": os.urandom(10_000) for number in range(200)}
 
@@ -44,7 +45,7 @@ class BackedUp(NamedTuple):
 @pytest.fixture(scope="module")
 def backed_up(tmp_path_factory) -> BackedUp:
     root = tmp_path_factory.mktemp("download")
-    with neumann.sync.open(root / "data", protect=root / "repo", backup_every=0, timeout_s=60) as db:
+    with neumann.sync.open(root / "data", protect=created(root / "repo"), backup_every=0, timeout_s=60) as db:
         db.put("other", "k", 0)
         older = db.backup(root / "repo")
         db.batch([neumann.Put("t", key, value) for key, value in ROWS.items()])

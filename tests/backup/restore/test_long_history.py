@@ -16,6 +16,7 @@ from neumann.format import history as history_format
 from neumann.format import names
 from tests.support.cluster import BIN
 from tests.support.many_starts import KEY, TABLE, after_restore, write_starts
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -25,7 +26,9 @@ def test_a_start_warns_of_many_timelines(tmp_path, caplog, timelines, is_warned)
     # The start itself adds the last timeline.
     write_starts(tmp_path / "repo", runs=1, expired=timelines - 2)
 
-    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", restore_if_missing=True) as db:
+    with neumann.sync.open(
+        tmp_path / "data", protect=created(tmp_path / "repo"), restore_if_missing=True
+    ) as db:
         assert db.get(TABLE, KEY).value == 1
 
     assert (MANY_TIMELINES_NOTE in caplog.text) == is_warned

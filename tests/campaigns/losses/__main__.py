@@ -21,6 +21,7 @@ from random import Random
 from tests.campaigns.losses.scenario import EVENTS, PLACES, Disasters, Loss, place
 from tests.support.cluster import Cluster
 from tests.support.environment import environment, isolate
+from tests.support.repositories import created
 
 # The limits for the age of the oldest lost write
 STEADY_S_MAX = 1.0
@@ -62,6 +63,7 @@ def run(kind: str, event: str, count: int, seed: int) -> list[Loss]:
             environment(repository.environ),
             Cluster(Path(directory) / "cluster", sections=sections) as cluster,
         ):
+            created(repository.location)
             cluster.start("--bootstrap")
             disasters = Disasters(cluster, repository)
             for number in range(1, count + 1):

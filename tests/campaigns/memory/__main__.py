@@ -23,6 +23,7 @@ from tests.campaigns.memory.workload import Workload
 from tests.support.cluster import Cluster, Sections
 from tests.support.environment import isolate
 from tests.support.process import cpu_seconds
+from tests.support.repositories import created
 
 _GROWTH_MAX = {"MiB": 0.1, "files": 0.5, "threads": 0.2}  # the growth per minute that still counts as level
 _MINUTES_MIN = 30
@@ -49,6 +50,7 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="neumann-memory-") as directory:
         root = Path(directory)
         with Cluster(root, sections=_settings(root), is_closed=False) as cluster:
+            created(root / "repository")
             cluster.start("--bootstrap")
             return asyncio.run(_run(cluster, minutes))
 

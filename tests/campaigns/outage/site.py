@@ -19,6 +19,7 @@ from neumann.cli import admin
 from tests.campaigns.outage.forks import Result, Task, run_all
 from tests.support.cluster import ONE_LEADER, Cluster, Member, Sections
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 # How the cluster archives its log: with `[backup] protect`, with an `archive_command`, or not at all
 Archiving = Literal["protect", "command", "off"]
@@ -51,7 +52,10 @@ class Site(Cluster):
             "first_member": f"n1={self['n1'].address}",
         }
 
-        (self.repo / "wal" if archiving == "command" else self.repo).mkdir(parents=True)
+        if archiving == "command":
+            (self.repo / "wal").mkdir(parents=True)
+        else:
+            created(self.repo)
         self.scratch.mkdir()
         for member in self.members:
             self.configure(member.id)

@@ -22,6 +22,7 @@ from tests.cli.breakpoints import admin_held_at
 from tests.client.rpc.eviction import evict_sessions
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -106,7 +107,9 @@ with db:
 
 def test_a_run_is_one_opening_in_one_process(tmp_path):
     (tmp_path / "job.py").write_text(_JOB)
-    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", writer="reader", timeout_s=60) as db:
+    with neumann.sync.open(
+        tmp_path / "data", protect=created(tmp_path / "repo"), writer="reader", timeout_s=60
+    ) as db:
         lock_of_node_process = (tmp_path / "data" / "lock").read_bytes()
         subprocess.run([sys.executable, "job.py"], cwd=tmp_path, check=True)
         assert (tmp_path / "data" / "lock").read_bytes() == lock_of_node_process, (
@@ -123,7 +126,9 @@ def test_a_run_is_one_opening_in_one_process(tmp_path):
 
 
 async def test_a_restore_starts_another_run_and_a_program_is_selected_across_it(tmp_path):
-    db = neumann.open(tmp_path / "data", protect=tmp_path / "repo", restore_if_missing=True, writer="job")
+    db = neumann.open(
+        tmp_path / "data", protect=created(tmp_path / "repo"), restore_if_missing=True, writer="job"
+    )
     # Each opening after the first restores the deleted data directory from the repository.
     for key in "ab":
         async with db:
@@ -144,7 +149,9 @@ def test_an_import_is_one_run_even_if_its_session_expires(tmp_path):
 
     # The import pauses before its second write, and continues when its standard input is closed.
     with (
-        neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", listen=address, timeout_s=60) as db,
+        neumann.sync.open(
+            tmp_path / "data", protect=created(tmp_path / "repo"), listen=address, timeout_s=60
+        ) as db,
         admin_held_at(NodeRows.write, arguments, call=2) as importing,
     ):
         wait_until(lambda: db.get("t", "0"), "the import has begun")

@@ -20,6 +20,7 @@ from neumann.client.undo.revert import Revert
 from neumann.errors import BadInput, ConditionFailed, TooLarge, Unavailable
 from neumann.progress import no_progress
 from neumann.sync.transport import finish
+from tests.support.repositories import created
 
 BATCH_ROWS = 10
 HOUR_NS = 3600 * 10**9
@@ -88,7 +89,7 @@ def test_an_extend_between_two_batches_is_kept(db, expires_in):
 
 @pytest.mark.integration
 def test_the_rest_of_a_diff_that_was_partly_read_is_reverted(tmp_path):
-    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "backups", timeout_s=60) as store:
+    with neumann.sync.open(tmp_path / "data", protect=created(tmp_path / "backups"), timeout_s=60) as store:
         since = store.batch([neumann.Put("t", key, key) for key in "abc"])
         store.delete_all("t")
         store.wait_protected()

@@ -19,6 +19,7 @@ from neumann.node.node import Node
 from neumann.runtime import real_env
 from tests.support.nodes import config_of, leads
 from tests.support.polling import until
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -59,7 +60,7 @@ async def test_an_unreadable_repository_is_not_taken_for_an_empty_one(
 
     monkeypatch.setattr(env.backends, "list", list_repository)
     monkeypatch.setattr("neumann.node.lifecycle.starter._REPOSITORY_RETRY_S", 0.05)
-    node = await Node.start(protected_config(tmp_path, tmp_path / "place"), env, bootstrap=True)
+    node = await Node.start(protected_config(tmp_path, created(tmp_path / "place")), env, bootstrap=True)
     try:
         await until(lambda: "can't be read" in node.serving()[1], "it waits")
 

@@ -21,6 +21,7 @@ from tests.node.protection.simulated import for_bucket_and_directory, simulated
 from tests.support.cluster import Cluster
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -155,7 +156,7 @@ async def test_without_automatic_backups_a_backups_only_copy_falls_behind(cluste
 
 
 def test_no_procedure_waits_for_an_overdue_copy(tmp_path):
-    settings = {"protect": str(tmp_path / "repo"), "copy_every": 0.001}
+    settings = {"protect": str(created(tmp_path / "repo")), "copy_every": 0.001}
     with Cluster(tmp_path, ["n1"], {"backup": settings}) as cluster:
         cluster.start("--bootstrap")
         node = cluster["n1"]
@@ -171,7 +172,7 @@ def test_no_procedure_waits_for_an_overdue_copy(tmp_path):
 
 
 def test_wait_protected_and_close_ignore_an_overdue_copy(tmp_path):
-    with neumann.sync.open(tmp_path / "data", protect=tmp_path / "repo", copy_every=0.001) as db:
+    with neumann.sync.open(tmp_path / "data", protect=created(tmp_path / "repo"), copy_every=0.001) as db:
         wait_until(
             lambda: any("twice copy_every" in problem.cause for problem in db.status().problems),
             "it is overdue",

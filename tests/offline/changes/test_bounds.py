@@ -23,6 +23,7 @@ from neumann.env.disk import RealDisk
 from neumann.format.times import time_text
 from tests.embedded.driving import run_admin_process
 from tests.support.histories import SECOND, Cluster, segment_files
+from tests.support.repositories import created
 
 
 @pytest.fixture
@@ -105,7 +106,7 @@ def test_damage_between_two_restorable_states(repo, cluster, error):
 def test_only_the_default_start_of_a_table_moves_past_a_gap(tmp_path):
     """Bug: for a day after a forced recovery, `history TABLE` failed, and named no start that works."""
     data, repo = tmp_path / "data", neumann.Repository(tmp_path / "backups")
-    with neumann.sync.open(data, protect=repo.location) as db:
+    with neumann.sync.open(data, protect=created(repo.location)) as db:
         before = db.put("t", "before", 1)
         db.backup(repo.location)
         db.put("t", "lost", "in the missing segment")

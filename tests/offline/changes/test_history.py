@@ -9,13 +9,14 @@ import pytest
 import neumann
 import neumann.sync
 from neumann import Put
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
 
 def test_a_long_history_has_the_expiries_from_before_and_inside_its_window(tmp_path):
     repo = neumann.Repository(tmp_path / "backups")
-    with neumann.sync.open(tmp_path / "data", protect=repo.location, timeout_s=60) as db:
+    with neumann.sync.open(tmp_path / "data", protect=created(repo.location), timeout_s=60) as db:
 
         def write_many(value):
             """Write 1200 other rows, which makes the history long."""

@@ -20,6 +20,7 @@ from neumann.progress import no_progress
 from neumann.sync.transport import finish
 from tests.offline.changes.merge_model import KEYS, Table, exact
 from tests.support.cli import admin
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -36,7 +37,7 @@ def root(tmp_path_factory):
 @pytest.fixture(scope="module")
 def programs(root):
     """A client of one shared embedded store for each program, by name."""
-    options = {"protect": root / "repo", "timeout_s": 60}
+    options = {"protect": created(root / "repo"), "timeout_s": 60}
     with ExitStack() as stack:
         yield {
             name: stack.enter_context(neumann.sync.open(root / "data", writer=name, **options))

@@ -24,6 +24,7 @@ from neumann.offline.changes.lines import change_line, read_changes
 from tests.offline.changes.model import USER_ROWS, World
 from tests.offline.changes.revert_model import CONFLICT, KEYS, Model, Table, exact
 from tests.support.histories import SECOND, T0
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -207,7 +208,7 @@ OPTIONS = [(None, False), (None, True), (["x"], False), (["x", "y"], False)] * 4
 def tables(tmp_path_factory):
     """A table with a random history for each of the OPTIONS, and their repository."""
     root = tmp_path_factory.mktemp("fields")
-    with neumann.sync.open(root / "data", protect=root / "repo", timeout_s=60) as db:
+    with neumann.sync.open(root / "data", protect=created(root / "repo"), timeout_s=60) as db:
         tables = [Table(db, f"t{seed}", random.Random(seed)) for seed in range(len(OPTIONS))]
         for table in tables:
             table.write_randomly(30)

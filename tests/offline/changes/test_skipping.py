@@ -13,6 +13,7 @@ import neumann
 import neumann.sync
 from tests.support.aged_repository import OLD_KEY, TABLE, write_month
 from tests.support.bucket import LOCATION, serving
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -42,7 +43,7 @@ def test_a_month_costs_the_day_of_the_change_and_the_last_one(tmp_path, monkeypa
 
 def test_backups_change_no_answer(tmp_path):
     """Each step is followed by a backup. The same repository without its backups gives the truth."""
-    (tmp_path / "repo").mkdir()
+    created(tmp_path / "repo")
     repo = neumann.Repository(tmp_path / "repo")
     data = tmp_path / "data"
 

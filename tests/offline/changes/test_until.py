@@ -8,6 +8,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import BadInput
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -15,7 +16,7 @@ pytestmark = pytest.mark.integration
 def test_an_index_a_name_and_a_bound_on_a_timeline_that_a_restore_replaced(tmp_path):
     data = tmp_path / "data"
     repo = neumann.Repository(tmp_path / "backups")
-    with neumann.sync.open(data, protect=repo.location) as db:
+    with neumann.sync.open(data, protect=created(repo.location)) as db:
         kept = db.put("t", "k", "kept")
         db.restore_point("good")
         undone = db.put("t", "k", "undone")

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tests.procedures.drill import protect
 from tests.procedures.drill.stage import DrillFailed, Row, Stage
+from tests.support.repositories import created
 
 _SAMPLE_ROWS = 100
 _WORD_BYTES_MIN = 8
@@ -21,7 +22,7 @@ def run(stage: Stage, row: Row) -> None:
     protect.switch_to_protect(stage)
     key_file = stage.root / "backup.key"
     repository = stage.root / "encrypted-backup"
-    repository.mkdir()
+    created(repository)
     stage.terminal.admin(stage.follower(), "key-create", key_file)
     stage.sections = {"backup": {"protect": str(repository), "encryption_key_file": str(key_file)}}
     stage.current_archive = repository / "encrypted/wal"

@@ -1,4 +1,4 @@
-"""With `require_backups`, an empty or unused node waits until it sees its backups, even with --bootstrap.
+"""An empty node waits until it sees its repository, even with --bootstrap.
 
 That keeps an unmounted or unreachable repository from being taken for a first start. Each `Host` is a
 simulated machine, `world.storage` is the repository's object store, and sleeps take virtual time.
@@ -20,7 +20,7 @@ ALONE = {"n1": PEERS["n1"]}
 
 
 def simulate(script, peers, *, has_rows=True):
-    """Run `script(world, *hosts)` on a stopped cluster that has backups, and now gets `require_backups`."""
+    """Run `script(world, *hosts)` on a stopped cluster that has backups."""
 
     async def main():
         world = World(loop, 0)
@@ -32,7 +32,6 @@ def simulate(script, peers, *, has_rows=True):
         await asyncio.sleep(10)  # for the first backup
         for host in hosts:
             host.crash(loses_power=False)
-            configure(host, require_backups=True)
 
         await script(world, *hosts)
         for host in hosts:
@@ -40,10 +39,6 @@ def simulate(script, peers, *, has_rows=True):
 
     with SimLoop() as loop:
         loop.run(main())
-
-
-def configure(host, **backup_keys):
-    host.config = replace(host.config, backup=replace(host.config.backup, **backup_keys))
 
 
 async def start(*hosts):
@@ -57,18 +52,19 @@ async def assert_waiting(*hosts):
     assert all(host.node.replica is None for host in hosts)
 
 
-@pytest.mark.parametrize("visible", [[], [f"{names.CLAIM}/{names.CLAIM_OWNER}"]], ids=["empty", "claimed"])
-def test_an_empty_cluster_waits_for_its_backups(visible):
+def test_an_empty_cluster_waits_for_its_backups():
+    """Bug: three nodes without their disks formed an empty cluster on a mistyped prefix."""
+
     async def script(world, *hosts):
-        # All disks are lost, and the repository shows at most its claim.
+        # All disks are lost, and the repository looks empty.
         backups = world.storage.objects
-        world.storage.objects = {key: backups[key] for key in visible}
+        world.storage.objects = {}
         for host in hosts:
             host.replace_disk()
 
         await boot(hosts)
         await assert_waiting(*hosts)
-        assert list(world.storage.objects) == visible
+        assert not world.storage.objects
 
         world.storage.objects = backups
         await until(lambda: all(map(is_ready, hosts)))
@@ -94,43 +90,14 @@ def test_a_single_node_with_rows_starts_while_the_repository_is_down():
     simulate(script, ALONE)
 
 
-def test_an_unused_store_waits_until_it_sees_its_own_backups():
-    async def script(world, n1):
-        world.storage.is_down = True
-        await n1.boot()
-        await assert_waiting(n1)
-
-        world.storage.is_down = False
-        await until(lambda: is_ready(n1))
-
-    simulate(script, ALONE, has_rows=False)
-
-
-def test_an_unused_store_does_not_start_beside_the_backups_of_another_cluster():
-    async def script(world, n1):
-        # A start without protection leaves an unused store.
-        protected = n1.config
-        n1.replace_disk()
-        configure(n1, protect="", restore_if_missing=False, require_backups=False)
-        await start(n1)
-        n1.crash(loses_power=False)
-
-        n1.config = protected
-        await n1.boot()
-        await assert_waiting(n1)
-
-    simulate(script, ALONE)
-
-
-def test_a_reload_without_the_setting_allows_a_first_start():
+def test_a_waiting_node_starts_when_the_repository_is_created():
     async def script(world, n1):
         world.storage.objects.clear()
         n1.replace_disk()
         await n1.boot()
         await assert_waiting(n1)
 
-        configure(n1, require_backups=False)
-        n1.process.run(n1.node.take_config, n1.config)
+        world.storage.objects[names.CREATED] = b"created"
         await until(lambda: is_ready(n1))
 
     simulate(script, ALONE)
