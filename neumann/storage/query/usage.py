@@ -97,9 +97,9 @@ class Usage:
         return self._of_unnamed | {use for use in uses if use}
 
     def needs_value(self, column: str) -> bool:
-        """Return whether the statement names a column, other than to replace its NULL."""
-        calls = (self._terms[at - 2 : at] for at in self._mentions(column))
-        return any(call not in (["coalesce", "("], ["ifnull", "("]) for call in calls)
+        """Return False only if the statement names a column, and each time replaces its NULL."""
+        calls = [self._terms[at - 2 : at] for at in self._mentions(column)]
+        return not calls or any(call not in (["coalesce", "("], ["ifnull", "("]) for call in calls)
 
     def compares_key_with_number(self) -> bool:
         """Return whether `key`, or an alias of it, is compared by size with a number."""

@@ -301,8 +301,8 @@ class VirtualTable:
             field = self.fields[number]
             raise BadInput(
                 f"a row of {self.name} lacks the field {field}, and SQL cannot compute its default",
-                remedy=f"write COALESCE({quoted(column_of(field))}, DEFAULT) with a value for DEFAULT, "
-                "or write those rows again through the typed table",
+                remedy=f"name the columns, and write COALESCE({quoted(column_of(field))}, DEFAULT) with a "
+                "value for DEFAULT; or write those rows again through the typed table",
             )
         return model.default
 

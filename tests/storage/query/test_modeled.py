@@ -336,6 +336,16 @@ def test_a_default_that_only_the_model_can_compute_is_not_taken_for_null(indexed
     assert table.query("SELECT id FROM t WHERE key = 'new'").rows == [("x",)]
 
 
+def test_a_star_does_not_show_null_for_a_computed_default():
+    """Bug: `SELECT *` showed NULL, although the model never has None there."""
+    table = Table(Ticket, {"new": {"id": "x"}, "old": {}})
+
+    with pytest.raises(BadInput, match="COALESCE"):
+        table.query("SELECT * FROM t")
+    assert table.query("SELECT COALESCE(id, '') FROM (SELECT * FROM t)").rows == [("x",), ("",)]
+    assert table.query("SELECT count(*) FROM (SELECT * FROM t)").rows == [(2,)]
+
+
 @pytest.mark.parametrize(
     "fields", [None, {"a": 5}, {"a": ["", []]}, {5: ["", [], None, False]}, {"a": ["", [], b"\xc1", False]}]
 )
