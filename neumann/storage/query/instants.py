@@ -68,6 +68,7 @@ class _Group:
         opener: The word before the parentheses, such as the name of a function.
         clause: The keyword of the current clause.
         is_operand: Whether a subquery here stands for a value, and not for a table or a list.
+        left_end: For the list of an IN, the offset at which the left side ends.
         has_time: Whether the current result column, or else the group, mentions a time.
         columns: For a subquery, `has_time` of each result column that has ended.
     """
@@ -75,6 +76,7 @@ class _Group:
     opener: str = ""
     clause: str = ""
     is_operand: bool = False
+    left_end: int = 0
     has_time: bool = False
     columns: list[bool] | None = None
 
@@ -111,23 +113,24 @@ def may_compare_write_time(sql: str) -> bool:
 
 def _find_offsets(sql: str, columns: Collection[str], names: set[str]) -> list[int]:
     """Return the ascending offsets that need COLLATE, and add possible aliases of `columns` to `names`."""
-    offsets = []
+    offsets = set()
     groups = [_Group()]
     before = ""
+    left_end = 0
     for (word, end), (after, _) in pairwise(chain(words_of(sql), [("", 0)])):
         group = groups[-1]
         if word == "(":
             is_listed = before == "," and group.clause != "from"
             is_argument = before == "(" and group.opener in _PASSING
-            groups.append(
-                _Group(before, group.clause, before in _BEFORE_AN_OPERAND or is_listed or is_argument)
-            )
+            is_operand = before in _BEFORE_AN_OPERAND or is_listed or is_argument
+            opener = group.opener if before in ("(", ",") and group.opener in _PASSING else before
+            groups.append(_Group(opener, group.clause, is_operand, left_end))
         elif word == ")" and len(groups) > 1:
             groups.pop()
             is_time = group.has_time if group.columns is None else group.columns == [True]
             groups[-1].has_time |= is_time
             if group.columns == [True] and group.is_operand:
-                offsets.append(end)
+                offsets.add(end)
         elif word == "select" and group.columns is None:
             group.clause, group.columns = word, []
         elif word in _CLAUSES or word == ",":
@@ -145,13 +148,17 @@ def _find_offsets(sql: str, columns: Collection[str], names: set[str]) -> list[i
             # Of two columns, the left one would decide the collation.
             is_right_operand = before in ("<", ">", "=") and _name(word) in columns and after != "collate"
             if is_argument or is_case_result or is_right_operand:
-                offsets.append(end)
+                offsets.add(end)
+            # IN takes the collation only from its left side.
+            if group.opener == "in" and group.columns is None and after in (",", ")"):
+                offsets.add(group.left_end)
         elif group.has_time and group.clause == "select" and after in (",", "from"):
             is_alias = before in ("as", ")", "end") or _name(before) in names
             if is_alias and word != "end":
                 names.add(_name(word))
         before = word if "." not in (word, after) else before  # A qualifier does not count.
-    return offsets
+        left_end = left_end if word in ("not", "in") else end
+    return sorted(offsets)
 
 
 def _name(word: str) -> str:

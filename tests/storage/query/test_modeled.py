@@ -238,9 +238,13 @@ def test_the_time_of_a_write_equals_another_spelling(sql):
     [
         "SELECT key FROM t WHERE unmodeled < t.x",
         "WITH c(k, w) AS (SELECT key, x FROM t) SELECT k FROM c GROUP BY k HAVING MAX(w) > '2024-01-15 08'",
+        "SELECT key FROM t WHERE '2024-01-15 09:00' IN (t.x, unmodeled)",
+        "SELECT key FROM t WHERE '2024-01-15 07:00' NOT IN (x, y)",
+        "SELECT key FROM t WHERE COALESCE(NULL, ((x))) > '2024-01-15T08:00:00Z'",
     ],
 )
 def test_a_time_beside_other_text_or_under_another_name(sql):
+    """Bug: these times lost their collation, and were compared as text."""
     times = {"early": "2024-01-15T12:00:00+05:00", "late": "2024-01-15T09:00:00Z"}
     table = Table(Visit, {key: {"x": x, "unmodeled": "2024-01-15T08:00:00Z"} for key, x in times.items()})
     assert table.query(sql).rows == [("late",)]
