@@ -41,7 +41,7 @@ _REWRITES = [
         (r"[<>](?: =)?", "<"),
         (r"not (in|between|like|glob)", r"\1"),
         (r"(?:\S++ \. )++(\S+)", r"\1"),
-        (r"([=<(,]|between|and) [-+] (#\S*)", r"\1 \2"),
+        (r"([=<(,]|between|and|by) [-+] (#\S*)", r"\1 \2"),
     )
 ]
 """Give each class of operators one spelling, and drop qualifiers and the signs of numbers."""

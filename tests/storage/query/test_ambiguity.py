@@ -53,6 +53,7 @@ def runs(monkeypatch):
         (PRICES, "SELECT key FROM posts GROUP BY key HAVING max(a) > 100", ()),
         (PRICES, "SELECT max(a) FROM posts", ()),
         (PRICES, "SELECT a FROM posts ORDER BY 1", ()),
+        (PRICES, "SELECT key, a FROM posts ORDER BY +2", ()),
         (PRICES, 'SELECT "A" AS "the price" FROM posts ORDER BY "the price"', ()),
         (PRICES, "SELECT * FROM posts ORDER BY 4", ()),
         (PRICES, "WITH p(k, r, t, x, y, z) AS (SELECT * FROM posts) SELECT k FROM p WHERE x > 100", ()),
