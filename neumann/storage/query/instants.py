@@ -40,8 +40,11 @@ def compare(left: str, right: str) -> int:
     """Compare two texts by their instants. As in SQLite, a time without a zone is in UTC."""
     # HOT PATH: two times in UTC that have the same form compare as text.
     if len(left) != len(right) or not left[-1:] == right[-1:] == "Z" or left[10:11] != right[10:11]:
-        left = _in_utc(left) if len(left) <= _TIME_CHARS_MAX else left
-        right = _in_utc(right) if len(right) <= _TIME_CHARS_MAX else right
+        # Each cell of `time` differs and is already in that form, so it would only flood the cache.
+        if len(left) <= _TIME_CHARS_MAX and left[10::19] != "TZ":
+            left = _in_utc(left)
+        if len(right) <= _TIME_CHARS_MAX and right[10::19] != "TZ":
+            right = _in_utc(right)
     return (left > right) - (left < right)
 
 

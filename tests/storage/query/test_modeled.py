@@ -17,6 +17,8 @@ import pytest
 from neumann.client.typed import convert, search, sql_fields
 from neumann.errors import BadInput
 from neumann.format.command import pack_value, row_key
+from neumann.format.times import time_text
+from neumann.storage.query import instants
 from neumann.storage.query.lookup import IndexCopy
 from neumann.storage.query.modeled import parse_modeled
 from neumann.storage.store.view import View
@@ -194,10 +196,10 @@ def test_decimals(seed, mode):
 def test_times(seed, is_indexed):
     rng = random.Random(seed)
     zones = [UTC, UTC, timezone(timedelta(hours=5, minutes=30)), timezone(timedelta(hours=-11))]
-    instants = [
+    moments = [
         NINE + timedelta(hours=hours, milliseconds=ms) for hours in (0, 1, 3, 14, 20) for ms in (0, 5)
     ]
-    times = [instant.astimezone(zone) for instant in instants for zone in zones]
+    times = [moment.astimezone(zone) for moment in moments for zone in zones]
     rows, table = random_table(rng, Visit, times, times, is_indexed)
 
     def literal(time):
@@ -248,6 +250,18 @@ def test_a_time_beside_other_text_or_under_another_name(sql):
     times = {"early": "2024-01-15T12:00:00+05:00", "late": "2024-01-15T09:00:00Z"}
     table = Table(Visit, {key: {"x": x, "unmodeled": "2024-01-15T08:00:00Z"} for key, x in times.items()})
     assert table.query(sql).rows == [("late",)]
+
+
+def test_write_times_are_compared_without_parsing_each():
+    """Bug: `WHERE time > ...` parsed each cell, which more than doubled its cost on a large table."""
+    bound = "1970-01-01 01:00:50+01:00"
+    instants.compare(time_text(0), bound)
+    parsed = instants._in_utc.cache_info().misses
+
+    signs = [instants.compare(time_text(second * SECOND_NS), bound) for second in (49, 50, 51)]
+
+    assert signs == [-1, 0, 1]
+    assert instants._in_utc.cache_info().misses == parsed
 
 
 def test_values_are_selected_as_they_are_stored():
