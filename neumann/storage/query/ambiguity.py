@@ -19,11 +19,13 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from neumann.errors import BadInput
+from neumann.format.command import row_key, split_row_key, table_end
 from neumann.storage.query.affinity import Affinity
 from neumann.storage.query.columns import Interrupt, SqlValue, cell, column_of, fold_of, quoted
 from neumann.storage.query.spelling import names_in, words_of
-from neumann.storage.query.usage import Bindings, Usage, Use
+from neumann.storage.query.usage import Bindings, Usage, Use, is_numeral
 from neumann.storage.store.stored_types import INTEGER, REAL, TEXT
+from neumann.storage.store.view import View
 
 _WHOLE = r"-?[0-9]{1,60}+"
 _EXPONENT = r"E[-+][0-9]{1,3}"
@@ -32,6 +34,8 @@ _FRACTIONAL = rf"{_WHOLE}(?:\.[0-9]{{1,60}}+(?:{_EXPONENT})?|{_EXPONENT})"
 _NUMBER = re.compile(_ANY)
 _QUOTED_NUMBER = re.compile(rf'"({_ANY})"(?=[],}}])')
 _INTEGER_CHARS_MAX = 18
+_SAMPLE_ROWS = 100
+_SAMPLE_BYTES = 1024 * 1024
 
 Rows = Sequence[tuple[SqlValue, ...]]
 
@@ -178,6 +182,22 @@ def refuse_if_ambiguous(
         remedy=f"write CAST({column} AS REAL) or CAST({column} AS TEXT); "
         "for a nested value, put the CAST around json_extract",
     )
+
+
+def has_uneven_number_keys(view: View, table: str) -> bool:
+    """Return whether the keys at both ends of a table are all numbers, and differ in length.
+
+    In the order of texts, short numbers lie among the long ones, so a sample usually has both.
+    """
+    lengths: set[int] = set()
+    for count in (1, _SAMPLE_ROWS):  # One key rules out most tables.
+        for reverse in (False, True):
+            rows = view.scan(row_key(table, ""), table_end(table), count, reverse, _SAMPLE_BYTES)
+            keys = [split_row_key(address)[1] for address, _ in rows]
+            if not all(map(is_numeral, keys)):
+                return False
+            lengths.update(map(len, keys))
+    return len(lengths) > 1
 
 
 def _suspects(watches: Sequence[Watch], usage: Usage, *, has_given_text: bool) -> list[Watch]:

@@ -136,6 +136,11 @@ class Planner:
         columns = (constraint.column for plan in self.plans for constraint in plan)
         return {column - FIRST_FIELD_COLUMN for column in columns if column >= FIRST_FIELD_COLUMN}
 
+    def has_range_of_keys(self) -> bool:
+        """Return whether some plan has taken a comparison of the key by size."""
+        constraints = (constraint for plan in self.plans for constraint in plan)
+        return any(taken.is_on_key and taken.operator not in _MATCHING for taken in constraints)
+
     def _read_constraints(self, info: apsw.IndexInfo) -> tuple[dict[int, Constraint], dict[int, Constraint]]:
         """Return, by SQLite's number, the equalities and key constraints, and the usable INs on fields."""
         offered: dict[int, Constraint] = {}

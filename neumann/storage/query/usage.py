@@ -25,6 +25,8 @@ _CONVERTING = frozenset(
 _MAKING_TEXT = frozenset(
     {"||", "text", "printf", "format", "strftime", "substr", "lower", "upper", "trim", "replace"}
 )
+_TEXTS = ("TEXT", "NUMERAL")
+_NUMERAL = re.compile(r"-?(?:0|[1-9][0-9]*+)(?:\.[0-9]++)?")
 _PADDING = [""] * 4
 """Surrounds the terms, so that looking at the neighbours needs no bounds checks."""
 
@@ -42,9 +44,10 @@ _REWRITES = [
         (r"not (in|between|like|glob)", r"\1"),
         (r"(?:\S++ \. )++(\S+)", r"\1"),
         (r"([=<(,]|between|and|by) [-+] (#\S*)", r"\1 \2"),
+        (r"(<|between|where|and|or|not) \( ([^\s()]++) \)", r"\1 \2"),
     )
 ]
-"""Give each class of operators one spelling, and drop qualifiers and the signs of numbers."""
+"""Give each class of operators one spelling, and drop qualifiers, signs of numbers and idle parentheses."""
 
 
 class Use(Enum):
@@ -101,26 +104,34 @@ class Usage:
         calls = [self._terms[at - 2 : at] for at in self._mentions(column)]
         return not calls or any(call not in (["coalesce", "("], ["ifnull", "("]) for call in calls)
 
-    def compares_key_with_number(self) -> bool:
-        """Return whether `key`, or an alias of it, is compared by size with a number."""
+    def is_bounded_by_number(self, column: str) -> bool:
+        """Return whether a folded column is compared by size with a number."""
+        return any(map(_is_number, self._bounds(column)))
+
+    def bounds_key_by_numeral(self) -> bool:
+        """Return whether `key` is compared by size with a text such as '50', other than to get a page."""
         terms = self._terms
-        mentions = self._mentions("key")
+        is_sorted = any(terms[at - 2 : at] == ["order", "by"] for at in self._mentions("key"))
+        return "NUMERAL" in self._bounds("key") and not (is_sorted and self._positions["limit"])
+
+    def _bounds(self, column: str) -> Iterator[str]:
+        """Yield the terms with which a column, or an alias of it, is compared by size."""
+        terms = self._terms
+        mentions = self._mentions(column)
         if any(terms[at - 2 : at] == [")", "as"] for at in mentions):
-            return False  # The name stands for a computed column, as after CAST(key AS INTEGER) AS key.
+            return  # The name stands for a computed column, as after CAST(key AS INTEGER) AS key.
 
         selected = (at for at in mentions if terms[at - 1] != "(" and terms[at - 1] not in _ARITHMETIC)
         aliases = {terms[at + 2] for at in selected if terms[at + 1] == "as"}
         for at in (*mentions, *(at for alias in aliases for at in self._positions[alias])):
             if not _ARITHMETIC.isdisjoint((terms[at - 1], terms[at + 1])):
                 continue
-            bounds = [terms[at - 2]] if terms[at - 1] in ("<", "between") else []
+            if terms[at - 1] in ("<", "between"):
+                yield terms[at - 2]
             if terms[at + 1] in ("<", "between"):
-                bounds.append(terms[at + 3] if terms[at + 2] == "(" else terms[at + 2])
+                yield terms[at + 3] if terms[at + 2] == "(" else terms[at + 2]
             if terms[at + 1] == "between" and terms[at + 3] == "and":
-                bounds.append(terms[at + 4])
-            if any(map(_is_number, bounds)):
-                return True
-        return False
+                yield terms[at + 4]
 
     def _mentions(self, column: str) -> list[int]:
         return self._positions[column] + self._positions[_quoted(column)]
@@ -141,13 +152,12 @@ class Usage:
             return None
 
         # It is compared with a constant or a key.
-        if after == "=" and second_after in ("TEXT", "key") and third_after not in _ARITHMETIC:
+        if after == "=" and second_after in (*_TEXTS, "key") and third_after not in _ARITHMETIC:
             return Use.WITH_TEXT
-        if before == "=" and second_before in ("TEXT", "key") and after != "->":
+        if before == "=" and second_before in (*_TEXTS, "key") and after != "->":
             return Use.WITH_TEXT
-        if (after, second_after) == ("in", "(") and {self._terms[n] for n in self._plain_list(at + 3)} == {
-            "TEXT"
-        }:
+        listed = self._plain_list(at + 3) if (after, second_after) == ("in", "(") else []
+        if listed and all(self._terms[n] in _TEXTS for n in listed):
             return Use.WITH_TEXT
         if after in ("=", "<") and _is_number(second_after) and third_after != "||":
             return Use.WITH_NUMBER
@@ -214,8 +224,9 @@ class Usage:
 def _terms_of(sql: str, bindings: Bindings) -> list[str]:
     """Return the words of a statement in a simpler form.
 
-    A text is TEXT, and a number begins with #, also as the value of a parameter. Each equality or inequality
-    is `=`, and each comparison by size is `<`. So `t.a >= ? OR b != 'x'` with 5 gives `a < # or b = TEXT`.
+    A text is NUMERAL if it spells a number, and otherwise TEXT. A number begins with #. The same holds for
+    the value of a parameter. Each equality or inequality is `=`, and each comparison by size is `<`.
+    So `t.a >= ? OR b != 'x'` with 5 gives `a < # or b = TEXT`.
     """
     count = 0
 
@@ -228,7 +239,7 @@ def _terms_of(sql: str, bindings: Bindings) -> list[str]:
         else:
             value = bindings[number - 1] if 0 < number <= len(bindings) else None
         if isinstance(value, str):
-            return "TEXT"
+            return _text_term(value)
         return "#" if isinstance(value, int | float) else "?"
 
     text = f" {' '.join(_without_quotes(word) for word, _ in words_of(sql))} "
@@ -247,10 +258,19 @@ def _terms_of(sql: str, bindings: Bindings) -> list[str]:
 
 def _without_quotes(word: str) -> str:
     if word.startswith("'"):
-        return "TEXT"
+        return _text_term(word[1:-1])
     if word.startswith(('"', "`", "[")):
         return _quoted(fold(next(names_in(word), "")))
     return word
+
+
+def is_numeral(text: str) -> bool:
+    """Return whether a text spells a number. With leading zeros, it is meant as text."""
+    return bool(_NUMERAL.fullmatch(text))
+
+
+def _text_term(text: str) -> str:
+    return "NUMERAL" if is_numeral(text) else "TEXT"
 
 
 def _quoted(name: str) -> str:

@@ -173,3 +173,50 @@ def test_a_key_is_not_compared_with_a_number_by_size(sql, params):
 )
 def test_other_uses_of_a_key_stay(sql, params, expected):
     assert rows_of(posts_with(IDS), sql, params) == expected
+
+
+def numbered(keys):
+    """Return a view whose table "t" has these keys."""
+    return View({row_key("t", str(key)): (pack_value({"n": 1}), 1, 1) for key in keys}, (), ())
+
+
+@pytest.mark.parametrize(
+    ("condition", "params"),
+    [
+        ("key > '50'", ()),
+        ("key BETWEEN '5' AND '20' ORDER BY key", ()),
+        (":last >= t.key", {"last": "50"}),
+        ("(key) > 50", ()),
+    ],
+)
+def test_keys_that_are_numbers_are_not_bounded_as_text(condition, params):
+    """Bug: `key > '50'` silently missed the keys from 100 on."""
+    for keys in (range(413), range(8000, 10_001)):
+        with pytest.raises(BadInput, match=r"CAST\(key"):
+            run_query(numbered(keys), f"SELECT key FROM t WHERE {condition}", params)
+
+
+@pytest.mark.parametrize(
+    ("keys", "condition", "expected"),
+    [
+        ((8, 9, 10), "CAST(key AS NUMERIC) > '9'", ["10"]),
+        ((8, 9, 10), "key > CAST('8' AS TEXT)", ["9"]),
+        ((8, 9, 10), "key > '10' ORDER BY t.key DESC LIMIT 1", ["9"]),
+        ((8, 9, 10), "key > '' AND n = '1'", ["10", "8", "9"]),
+        ((20231231, 20240115), "key >= '2024' AND key < '2025'", ["20240115"]),
+        (("008", "010"), "key > '009'", ["010"]),
+        ((1, 20, "3f"), "key > '2'", ["20", "3f"]),
+    ],
+)
+def test_other_ranges_of_keys_stay(keys, condition, expected):
+    assert rows_of(numbered(keys), f"SELECT key FROM t WHERE {condition}") == [(key,) for key in expected]
+
+
+def test_a_range_of_keys_may_be_joined_with_keys_that_are_numbers():
+    rows = {row_key("users", str(key)): {} for key in (9, 10)} | {row_key("orders", "2024-01"): {"user": 9}}
+    view = View({row: (pack_value(value), 1, 1) for row, value in rows.items()}, (), ())
+    sql = "SELECT u.key FROM orders o JOIN users u ON u.key = o.user WHERE {}.key >= '2024'"
+
+    assert rows_of(view, sql.format("o")) == [("9",)]
+    with pytest.raises(BadInput, match="users"):
+        run_query(view, sql.format("u"))

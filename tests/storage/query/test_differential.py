@@ -59,13 +59,15 @@ def is_ambiguous(error):
 
 
 def answer(view, sql, params=(), **options):
-    """Return the result of a statement, or None if it is refused for comparing a key with a number."""
+    """Return the result of a statement, or None if it is refused for taking a key or time for a number."""
     try:
         return run_with(view, sql, params, **options)
     except BadInput as error:
         if is_ambiguous(error):
             return run_with(view, sql, params, modeled=AS_STORED, **options)
         if "keys are text" in error.message and KEY_AND_SIZE.search(sql):
+            return None
+        if "holds times" in error.message and "time" in sql:
             return None
         raise
 
@@ -612,7 +614,7 @@ def random_lookup(rng):
         return f"{alias}.{rng.choice('aabc')} = {constant(rng)}"
 
     on = f"x.{rng.choice(['a', 'a', 'b', 'key'])} = y.{rng.choice(['key', 'key', 'a', 'c'])}"
-    other_condition = rng.choice(["1", "1", "x.revision % 2", "x.key > '15'", "x.c IS NOT NULL"])
+    other_condition = rng.choice(["1", "1", "x.revision % 2", "x.key > '15!'", "x.c IS NOT NULL"])
     order_and_limit = rng.choice(["", "", "LIMIT 1", "ORDER BY x.key DESC", "ORDER BY x.c LIMIT 2"])
     chosen = rng.choice([f"y.c = {constant(rng)}", equality("y"), "y.key = '2'", "y.key IN ('2', '3')"])
     kind = rng.choice(["", "", "", "LEFT", "CROSS"])

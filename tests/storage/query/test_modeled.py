@@ -196,9 +196,7 @@ def test_decimals(seed, mode):
 def test_times(seed, is_indexed):
     rng = random.Random(seed)
     zones = [UTC, UTC, timezone(timedelta(hours=5, minutes=30)), timezone(timedelta(hours=-11))]
-    moments = [
-        NINE + timedelta(hours=hours, milliseconds=ms) for hours in (0, 1, 3, 14, 20) for ms in (0, 5)
-    ]
+    moments = [NINE + timedelta(hours=hours, milliseconds=ms) for hours in (0, 1, 3, 14, 20) for ms in (0, 5)]
     times = [moment.astimezone(zone) for moment in moments for zone in zones]
     rows, table = random_table(rng, Visit, times, times, is_indexed)
 
@@ -262,6 +260,16 @@ def test_write_times_are_compared_without_parsing_each():
 
     assert signs == [-1, 0, 1]
     assert instants._in_utc.cache_info().misses == parsed
+
+
+@pytest.mark.parametrize("column", ["x", "time"])
+def test_a_time_is_not_compared_with_a_number(column):
+    """Bug: every time was silently greater than a Unix timestamp."""
+    table = Table(Visit, {"a": {"x": "2024-01-15T09:00:00Z"}})
+
+    with pytest.raises(BadInput, match="unixepoch"):
+        table.query(f"SELECT key FROM t WHERE {column} > ?", [2e9])
+    assert table.query(f"SELECT key FROM t WHERE unixepoch({column}) < ?", [2e9]).rows == [("a",)]
 
 
 def test_values_are_selected_as_they_are_stored():
