@@ -38,6 +38,7 @@ _REWRITES = [
     for pattern, replacement in (
         (r"- >(?: >)?", "->"),
         (r"\| \|", "||"),
+        (r"(?:#\S*|NUMERAL)(?= \|\|)|(?<=\|\| )(?:#\S*|NUMERAL)", "TEXT"),
         (r"< <|> >", "*"),
         (r"< >|[!=] =|is(?: not)?(?: distinct from)?", "="),
         (r"[<>](?: =)?", "<"),
@@ -159,7 +160,7 @@ class Usage:
         listed = self._plain_list(at + 3) if (after, second_after) == ("in", "(") else []
         if listed and all(self._terms[n] in _TEXTS for n in listed):
             return Use.WITH_TEXT
-        if after in ("=", "<") and _is_number(second_after) and third_after != "||":
+        if after in ("=", "<") and _is_number(second_after):
             return Use.WITH_NUMBER
         if after == "between" and _is_number(second_after) and _is_number(self._terms[at + 4]):
             return Use.WITH_NUMBER

@@ -220,3 +220,9 @@ def test_a_range_of_keys_may_be_joined_with_keys_that_are_numbers():
     assert rows_of(view, sql.format("o")) == [("9",)]
     with pytest.raises(BadInput, match="users"):
         run_query(view, sql.format("u"))
+
+
+def test_a_bound_of_keys_may_be_built_from_a_number():
+    """Bug: the range of a prefix was refused if the prefix came from an integer."""
+    sql = "SELECT key FROM t WHERE key >= ?1 || '/' AND '' || ?1 || 0 > key"
+    assert rows_of(numbered(["7/a", "70/a"]), sql, [7]) == [("7/a",)]
