@@ -158,7 +158,8 @@ class Workload:
 
     async def query(self) -> None:
         await self._db.query(
-            f"SELECT key, '{self._unique_name()}' FROM rows WHERE key >= ? LIMIT 20", [self._random_key()]
+            f"SELECT key, '{self._unique_name()}' FROM rows WHERE key >= ? ORDER BY key LIMIT 20",
+            [self._random_key()],
         )
 
     async def lock(self) -> None:
