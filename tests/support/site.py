@@ -98,6 +98,8 @@ class Site:
         self.page = page
         self.replaced: dict[str, str] = {}
         """Text of the page -> its replacement in this run, such as the time of the accident."""
+        self.unit_flags: tuple[str, ...] = ()
+        """The flags with which `systemctl` starts a node. The shipped unit has none."""
         self.environ: dict[str, str] = {}
         self.program_dirs = [BIN]
         self.problems: list[str] = []
@@ -210,13 +212,13 @@ class Site:
         return environ
 
     def systemctl(self, machine: str, action: str) -> None:
-        """Start, stop or restart a machine's node as systemd would. The unit has no --bootstrap."""
+        """Start, stop or restart a machine's node as systemd would."""
         member = self.member(machine)
         assert member is not None
         if action != "start" and member.is_running():
             member.stop()
         if action != "stop":
-            member.start()
+            member.start(*self.unit_flags)
 
     def put(self, key: str, value: object) -> None:
         self.cluster["n1"].must_request("PUT", f"/kv/cities/{key}", value)

@@ -44,6 +44,8 @@ def run(root: Path, seed: int, calendar: Calendar, release: str | None = None) -
     clocks = Clocks(root / "clocks", machines)
     settings = tomllib.loads(lines.CONFIGURATION.replace("/mnt/backup", str(repository)))
     site = StandardToolsSite(machines, PAGE, settings)
+    if release:  # Up to 0.16.0, a node adopts restored files only with this flag.
+        site.unit_flags = ("--bootstrap",)
 
     with contextlib.ExitStack() as stack:
         host = stack.enter_context(remotes.ssh_host(root / "sshd"))

@@ -44,7 +44,8 @@ class QuietWeek:
         site, node = self._site, self._node
         node.write_config({}, tomllib.loads(site.adapted(lines.CONFIGURATION, node.id)))
         with step("quiet week"):
-            self._start()
+            node.start("--bootstrap")
+            self._wait_serving()
             last_index = self._load()
             with step("snapshots after a burst"):
                 self._pass_hour(last_index)
@@ -67,7 +68,8 @@ class QuietWeek:
             with step("length of the replay"):
                 self._say(costs.check_replay(site, node.id, mistake_index))
             self._run_lines(lines.REPLAY)
-            self._start()
+            self._run_lines("systemctl start neumann")
+            self._wait_serving()
             self._check_rows(heartbeat=hours - 1)
 
         # Clean up for the rest of the campaign.
@@ -78,8 +80,7 @@ class QuietWeek:
     def _run_lines(self, text: str) -> None:
         lines.run(self._site, text, (self._node.id,))
 
-    def _start(self) -> None:
-        self._run_lines("systemctl start neumann")
+    def _wait_serving(self) -> None:
         wait_until(self._node.serves, "the node does not serve")
 
     def _connect(self) -> neumann.sync.Store:
