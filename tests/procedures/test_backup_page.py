@@ -13,6 +13,7 @@ import pytest
 
 from tests.support.cluster import Cluster, must
 from tests.support.pages import DOCS, blocks
+from tests.support.repositories import created
 from tests.support.site import Site
 
 pytestmark = pytest.mark.integration
@@ -39,7 +40,7 @@ def test_the_commands(tmp_path):
     site.new_cluster = Cluster(tmp_path, ["m1"])  # the staging machine
     headings = [block.section for block in blocks(PAGE) if block.language == "console"]
     try:
-        site.repository.mkdir(parents=True)
+        created(site.repository)
         site.cluster.start("--bootstrap")
         site.put("berlin", 1)
         site.put("rome", 1)  # The page shows a count of several rows.
