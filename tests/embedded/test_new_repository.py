@@ -39,7 +39,8 @@ def test_an_empty_store_is_refused_until_the_volume_is_mounted(tmp_path, volume,
     """Bug: a container without its volume served an empty store."""
     repo = tmp_path / "repo"
     if directory == "unused":
-        neumann.sync.open("data").close()
+        with neumann.sync.open("data") as db:
+            assert db.count("t") == 0
 
     for restores in (True, False):
         with pytest.raises(Unavailable) as refused:

@@ -10,6 +10,7 @@ import neumann.sync
 from tests.support.apps import run_example_cluster
 from tests.support.cluster import BIN, must
 from tests.support.pages import DOCS, blocks
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -55,4 +56,5 @@ def test_a_clone_has_the_rows_and_leaves_production_alone(tmp_path, monkeypatch)
 
 @pytest.mark.release
 def test_the_cluster(tmp_path):
-    assert run_example_cluster(sys.executable, tmp_path, tmp_path / "backups") == ["{'country': 'DE'}\n"] * 3
+    repository = created(tmp_path / "backups")
+    assert run_example_cluster(sys.executable, tmp_path, repository) == ["{'country': 'DE'}\n"] * 3

@@ -113,7 +113,7 @@ def test_the_steps_of_init_cluster_lead_to_safe(cluster):
 @IN_RELEASE
 def test_the_steps_for_an_empty_cluster_discard_no_data(tmp_path):
     with Cluster(tmp_path) as cluster:
-        report = cluster["n1"].must_admin("init-cluster", "--bootstrap")
+        report = cluster["n1"].must_admin("init-cluster", "--bootstrap", "--allow-empty")
 
         assert "rejoin" not in report
         assert_safe(cluster, follow(cluster, report), [])

@@ -64,7 +64,7 @@ def run_block(tmp_path, monkeypatch):
 
 
 def back_up_one_row(directory, location):
-    with neumann.sync.open(directory, protect=location) as db:
+    with neumann.sync.open(directory, protect=created(location)) as db:
         db.put("cities", "berlin", "DE")
         db.backup(location)
 
@@ -124,7 +124,6 @@ def test_the_lifecycle_rule_is_added_to_the_existing_ones(run_block):
     ("creation", "conversion"), [("key-create", "backup-copy"), ("key_create", "copy_to")]
 )
 def test_a_plain_repository_gets_an_encrypted_copy(run_block, tmp_path, creation, conversion):
-    created(tmp_path / "backup")
     back_up_one_row(tmp_path / "data", str(tmp_path / "backup"))
     (tmp_path / "etc").mkdir()
 
