@@ -29,9 +29,7 @@ def fail_with(monkeypatch):
 
 
 @pytest.mark.parametrize("thread_type", [threading.Thread, StoreThread])
-def test_a_record_keeps_its_logger_level_and_origin(caplog, monkeypatch, thread_type):
-    monkeypatch.setattr(loggers, "_HANDLERS_WAIT_S", 60)  # The machine may stall.
-
+def test_a_record_keeps_its_logger_level_and_origin(caplog, thread_type):
     def write_records(log):
         log.warning("%d rows", 3)
         log.log(logging.ERROR, "100%")

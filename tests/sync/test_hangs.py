@@ -87,3 +87,30 @@ while db.get("log", "of the store") is None:
 print(db.get("log", "of the program").value)
 """
     assert run_program(code, thread, cwd=tmp_path).stdout == "WARNING\n"
+
+
+def test_a_slow_log_handler_gets_all_records_in_order_and_stalls_the_store_once(tmp_path):
+    """Bug: each record stalled the store, and those that still waited for the handler were lost at exit."""
+    code = """
+import atexit, logging, signal, threading, time
+import neumann.sync
+from neumann.env.loggers import get_logger
+
+signal.alarm(30)
+db = neumann.sync.open("data")
+is_exiting = threading.Event()
+atexit.register(is_exiting.set)
+
+def slow_filter(record):
+    is_exiting.wait()
+    time.sleep(0.3 if record.msg == 0 else 0)
+    print(record.msg, flush=True)
+
+async def log_in_the_store():
+    for number in range(200):
+        get_logger("neumann.slow").warning(number)
+
+logging.getLogger("neumann.slow").addFilter(slow_filter)
+db.transport.wait(log_in_the_store())
+"""
+    assert run_program(code, cwd=tmp_path).stdout.split() == [str(number) for number in range(200)]
