@@ -15,10 +15,14 @@ _MAGIC = b"NEUCLK01"
 
 
 class Reading(NamedTuple):
-    """The entries up to `last_index` were committed when the wall clock showed `wall_ns`."""
+    """The entries up to `last_index` were committed when the wall clock showed `wall_ns`.
+
+    Log time was then `log_ns`.
+    """
 
     last_index: int
     wall_ns: int
+    log_ns: int
 
 
 def encode(timeline: Timeline, readings: Sequence[Reading]) -> bytes:

@@ -4,6 +4,9 @@ Log time never goes back. After a clock was ahead and has been corrected, every 
 wrong date until that date arrives. Meanwhile a node takes a *reading* when it first leads after a start: its
 applied index and the wall clock. An entry is at least as old as the first reading that includes it.
 
+A clock that is behind looks the same, but its readings would expire rows early. Its correction lets log time
+advance again, so a reading is dropped once that has happened.
+
 The readings are kept in the file `raft/clock`, because each run of a program may be shorter than a lifetime.
 The file is not synced. If it is lost, rows expire later.
 """
@@ -18,6 +21,7 @@ from neumann.env.files import read_file, write_unsynced
 from neumann.env.loggers import get_logger
 from neumann.errors import Corrupt, FormatTooNew
 from neumann.format.clock_readings import Reading, decode, encode
+from neumann.format.special import TIME_ERROR_MAX_NS
 from neumann.node.replica.ages import positions_to_keep
 from neumann.node.replica.context import Context
 
@@ -63,7 +67,9 @@ class ClockReadings:
         readings = [
             saved
             for saved in self._load()
-            if saved.last_index <= new.last_index and saved.wall_ns <= new.wall_ns
+            if saved.last_index <= new.last_index
+            and saved.wall_ns <= new.wall_ns
+            and abs(new.log_ns - saved.log_ns) <= TIME_ERROR_MAX_NS
         ]
         readings.append(new)
         kept = positions_to_keep([reading.wall_ns for reading in readings], new.wall_ns)

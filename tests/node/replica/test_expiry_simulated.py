@@ -121,19 +121,21 @@ def test_a_row_expires_after_a_restart_although_the_clocks_were_once_ahead(node_
     run(world, scenario)
 
 
-def test_a_start_with_clocks_that_are_behind_expires_nothing_early():
+@pytest.mark.parametrize("steps_ns", [(-DAY_NS, DAY_NS), (-9 * DAY_NS, 9 * DAY_NS, -DAY_NS, DAY_NS)])
+def test_a_start_with_clocks_that_are_behind_expires_nothing_early(steps_ns):
+    """Bug: at a second such start, the difference between the two wrong clocks counted as the row's age."""
     world = World("clocks behind", node_count=1)
     [machine] = world.machines
 
     async def scenario(db):
-        await db.put("t", "k", 1, expires_in=LIFETIME_S)
-        ends_s = world.loop.time() + LIFETIME_S
+        await db.put("t", "k", 1, expires_in=4 * LIFETIME_S)
+        ends_s = world.loop.time() + 4 * LIFETIME_S
 
-        for step_ns in (-DAY_NS, DAY_NS):
+        for step_ns in steps_ns:
             await world.stop(machine)
             machine.clock.skew_ns += step_ns
             await form(world)
-            await asyncio.sleep(1)
+            await asyncio.sleep(LIFETIME_S / 2)
 
         await expect_expiry(world, db, ends_s, late_s=1)
 
