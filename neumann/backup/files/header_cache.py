@@ -109,7 +109,7 @@ def remember_checked_by_copy(target: RepositoryFiles, segments: Mapping[str, Kno
 
 
 def _write(repository: RepositoryFiles, record_name: str, files: Mapping[str, KnownSegment]) -> None:
-    """Replace the record. Parts have their own field, which earlier releases ignore."""
+    """Replace the record. Parts have their own field."""
     segments = bytearray()
     parts = bytearray()
     packer = msgpack.Packer()

@@ -3,7 +3,7 @@
 The repository can't tell a successor from a stray copy beside an idle store: both continue its last write.
 Only the node that ran meanwhile knows, and leftover.py reads this before it replaces a directory.
 The file is in raft/, so it moves to aside/ with the state that it describes. Beside timelines, it may
-hold COPY (backup/directory_verdict.py), which earlier releases ignore.
+hold COPY (backup/directory_verdict.py).
 """
 
 from __future__ import annotations
