@@ -178,6 +178,20 @@ def test_retiring_the_lost_timeline_accepts_the_loss(tmp_path, monkeypatch):
     assert not repository.verify("quick").ok
 
 
+def test_retiring_a_timeline_accepts_the_loss_of_its_whole_log(tmp_path, monkeypatch):
+    """Only retiring ends this loss: it is the newest log, so no later log expires in its place."""
+    monkeypatch.setattr(verify, "_RECHECK_S", 0)  # no pause before a check looks again
+    repository = partial_copy(tmp_path, "extent")
+    problems = repository.verify("quick").problems
+    [remedy] = [problem.remedy for problem in problems if "lost_timeline" in problem.detail]
+
+    run_remedy(remedy, monkeypatch)
+
+    assert repository.verify("quick").ok
+    assert repository.verify().ok
+    assert repository.restore(tmp_path / "restored", until="latest").rows == 2
+
+
 @pytest.mark.integration
 def test_the_directory_of_the_previous_run_is_not_served(tmp_path, monkeypatch):
     def start(name):
