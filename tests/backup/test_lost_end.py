@@ -7,6 +7,7 @@ with a seal. A part (`*.part`) holds the archived frames of a log segment that i
 and archives a row, and takes a verified backup.
 """
 
+import re
 import shlex
 import shutil
 
@@ -157,6 +158,21 @@ def test_a_last_segment_whose_seal_was_zeroed_needs_no_record(months):
     zero_seal(segments(months)[-1])
 
     assert index_offered_by_refusal(months) == months.cluster.manifest.point.index
+
+
+def test_the_refusal_of_a_nodes_own_log_leads_to_its_last_writes(months, monkeypatch):
+    """Bug: it asked for missing files, and offered only a restore without the open segment."""
+    months.cluster.put("unsealed", 1)
+    restored = months.root / "restored"
+    words = ["wal-replay", "--wal-dir", f"{months.cluster.root}/raft/wal", "--until", "latest"]
+    words += ["--snapshot-dir", months.path / "snapshots", "--to", restored]
+
+    refused = run_admin(words, {}, monkeypatch)
+    assert refused.code == ArchiveGap.exit_code
+    [option] = re.findall(r"add (--include-tail [^\s,]+)", refused.err)
+
+    assert run_admin([*words, *shlex.split(option)], {}, monkeypatch).code == 0
+    assert "unsealed" in run_admin(["export", "t", "--data-dir", restored], {}, monkeypatch).out
 
 
 @pytest.mark.parametrize("position", [-2, -1])
