@@ -24,11 +24,12 @@ from neumann.backends.keys import create_key_file
 from neumann.backup.archive.targets import LATEST, parse_target
 from neumann.backup.files.access import opened
 from neumann.backup.files.extent import note_log
+from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.execute import execute_plan
 from neumann.backup.restore.notes import warnings_in
 from neumann.backup.restore.prepare import planned_restore
 from neumann.backup.restore.sibling_snapshots import sibling_of
-from neumann.errors import ArchiveGap, BadInput, BeyondArchive, Corrupt, InUse
+from neumann.errors import AccessDenied, ArchiveGap, BadInput, BeyondArchive, Corrupt, InUse
 from neumann.format import journal
 from neumann.format.ids import VOTER, Configuration, Member
 from neumann.format.names import Paths, table_name
@@ -174,6 +175,23 @@ def test_the_records_beside_the_log_show_its_lost_end(cluster, tmp_path, monkeyp
 
     command = shlex.split(refused.error["remedy"].rpartition("neumann-admin")[2])
     assert run_admin(command, {}, monkeypatch).code == 0
+
+
+@pytest.mark.parametrize("fault", ["a file of that name", "access denied"])
+def test_records_that_cannot_be_read_do_not_stop_a_replay(cluster, tmp_path, monkeypatch, fault):
+    """Bug: the replay failed for a directory that the operator had not named."""
+
+    def deny(repository, path):
+        raise AccessDenied(f"cannot read {path}")
+
+    if fault == "access denied":  # as with credentials that list the bucket, but read only its log
+        with opened(f"{tmp_path}/backups") as (_, repository):
+            note_log(repository)
+        monkeypatch.setattr(RepositoryFiles, "read", deny)
+    else:
+        (tmp_path / "backups/records").touch()
+
+    assert replay(cluster, monkeypatch, "--until", "latest").code == 0
 
 
 @pytest.mark.integration
