@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.compressed import compressed_error, compressed_files
 from neumann.backup.archive.ownership import require_own
 from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.sources import Source
@@ -18,6 +19,7 @@ from neumann.backup.restorable.path import Window, empty_snapshots, snapshots_in
 from neumann.backup.restorable.windows import listed_windows
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import ArchiveGap, NeumannError, Unavailable, WrongHistory
+from neumann.format import names
 from neumann.format.counts import row_count
 from neumann.format.names import Paths
 from neumann.format.restored import Restored
@@ -130,7 +132,8 @@ def recoverable(
     """Return the windows of the cluster's timeline that a new machine can restore, oldest first.
 
     Reads only the headers of the log. Raises WrongHistory for the archive of another cluster, or of a copy of
-    this one, and ArchiveGap if a restore would end before `archived.through`.
+    this one, and ArchiveGap if a restore would end before `archived.through`. If compressed files may have
+    the rest, it raises their `compressed_error` instead.
     """
     catalog = catalog or Catalog(files, source.wal_directory)
     snapshots, _ = snapshots_in(files, source.snapshot_directory)
@@ -148,9 +151,21 @@ def recoverable(
         )
 
     end = (restorable[-1].timeline, restorable[-1].last_index) if restorable else ("", 0)
+    _refuse_compressed_rest(catalog, archived, last_index=end[1])
     check_end(location, archived, *end)
     check_rows(location, catalog, archived)
     return restorable
+
+
+def _refuse_compressed_rest(catalog: Catalog, archived: Archived, last_index: int) -> None:
+    """Raise an error if some of the archived log after `last_index` is compressed. Older files may be."""
+    segments = filter(None, map(names.parse_segment, compressed_files(catalog.names)))
+    is_needed = any(
+        str(timeline) == archived.timeline and last_index < first_index <= archived.through
+        for timeline, first_index in segments
+    )
+    if is_needed and (error := compressed_error(catalog.directory, catalog.names)) is not None:
+        raise error
 
 
 def check_cluster(location: str, catalog: Catalog, archived: Archived) -> None:

@@ -4,7 +4,7 @@ That leader knows only the command's exit status. So it regularly has a helper p
 restore from the repository alone would reach what the log records as archived. The check writes nothing.
 
 A repository that cannot restore this makes the cluster DEGRADED. One that the leader cannot read gives only a
-note, because the command may have credentials that the node lacks.
+note, because the command may have credentials that the node lacks, or may compress the log.
 
 With or without a repository, the watch also keeps the note of an open gap up to date (replica/gap_note.py).
 """
@@ -16,6 +16,7 @@ import contextlib
 from functools import partial
 from typing import NamedTuple
 
+from neumann.backup.archive.repairable import repairable_kind
 from neumann.errors import ArchiveGap, Corrupt, NeumannError, NotFound, Unavailable, WrongHistory
 from neumann.format.helper_messages import CheckArchiveRequest, CheckArchiveResult
 from neumann.format.status import REPOSITORY_STEP, Problem
@@ -147,14 +148,16 @@ class RepositoryWatch:
         location = subject.location
         try:
             windows = (await self._run_job(subject))["windows"]
-        except (ArchiveGap, Corrupt, NotFound, WrongHistory) as error:
-            remedy = error.remedy or f"run {admin_command('wal-verify')}"
-            return RepositoryCheck(location, problem=Problem(REPOSITORY_STEP, error.message, remedy))
         except NeumannError as error:
+            is_compressed = repairable_kind(error) == "compressed"
+            if isinstance(error, ArchiveGap | Corrupt | NotFound | WrongHistory) and not is_compressed:
+                remedy = error.remedy or f"run {admin_command('wal-verify')}"
+                return RepositoryCheck(location, problem=Problem(REPOSITORY_STEP, error.message, remedy))
+
             cause = f"the leader cannot read {location}, so no metric shows what it lacks: {error.message}"
             note = Problem(REPOSITORY_STEP, cause, error.remedy or "let the service's user read it")
-            # An outage does not end a problem that is known.
-            earlier = self.result()
+            # An outage does not end a problem that is known. Compression would keep it forever.
+            earlier = None if is_compressed else self.result()
             return RepositoryCheck(location, problem=earlier.problem if earlier else None, note=note)
 
         subject.replica.applier.lag.note_restorable(windows[-1]["last_index"])

@@ -5,6 +5,7 @@ node's archive_command copies into that repository.
 """
 
 import asyncio
+import gzip
 from dataclasses import replace
 
 import pytest
@@ -129,6 +130,30 @@ async def test_a_repository_that_the_leader_cannot_read_is_a_note(cluster):
     assert status.verdict == "SAFE"
     assert [note.step for note in status.notes] == ["repository"]
     assert status["archive"]["repo"]["is_good"] is None
+
+
+@simulated
+async def test_a_compressed_archive_is_a_note_unless_other_log_is_missing(cluster):
+    """Bug: the manual's `gzip` raised a critical alert, which no backup ended for long."""
+    host = await start(cluster)
+    objects = cluster.world.storage.objects
+    segments = {key: objects.pop(key) for key in cluster.keys(".wal")}
+    await asyncio.sleep(INTERVAL_S)
+    assert safe_and_broken(host) == (0, 1)
+
+    objects.update({f"{key}.gz": gzip.compress(data) for key, data in segments.items()})
+    await asyncio.sleep(INTERVAL_S)
+
+    assert safe_and_broken(host) == (1, 0)
+    assert [note.step for note in (await cluster.request_status()).notes] == ["repository"]
+
+    # Compressed files from before the newest base do not hide a later loss.
+    await copy_snapshot(cluster, host)
+    await cluster.segments(2)
+    del objects[max(cluster.keys(".wal"))]
+    await asyncio.sleep(INTERVAL_S)
+
+    assert safe_and_broken(host) == (0, 1)
 
 
 @simulated
