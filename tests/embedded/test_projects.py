@@ -60,6 +60,7 @@ import neumann.sync
 with neumann.sync.open("data") as db:
     db.put("t", "k", 1)
     for number, location in enumerate(sys.argv[1:]):
+        neumann.Repository(location).create()
         db.backup(location)
         print(neumann.Repository(location).restore(f"copy-{number}", until="latest").rows)
 """
