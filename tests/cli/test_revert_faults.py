@@ -16,13 +16,13 @@ from contextlib import contextmanager
 import pytest
 
 import neumann.sync
+from neumann.cli.changes.revert import without_verdicts
 from neumann.cli.changes.undo_file import UndoFile
 from neumann.cli.http_client import Endpoint, is_unanswered
 from neumann.client.undo.revert import Revert
 from neumann.env.lock import lock_holder
 from neumann.errors import BadInput, OutcomeUnknown, Unavailable
 from neumann.format.names import Paths
-from neumann.node.lifecycle import protection_note
 from neumann.offline.tools.journal import open_journal
 from neumann.progress import no_progress
 from neumann.server.connections import _Refusal
@@ -171,8 +171,7 @@ def test_a_stopped_store_that_is_open_for_long_logs_no_advice(db, tmp_path, capl
     db.close()
 
     # Open it without `protect`, as a revert of a stopped store does, until the missing uploads are noticed.
-    with protection_note.without_warning(), neumann.sync.open(tmp_path / "data", timeout_s=60) as store:
-        store.put("t", "k", 2)
+    with without_verdicts(), neumann.sync.open(tmp_path / "data", timeout_s=60) as store:
         deadline = time.monotonic() + 60
         while store.status().verdict != "DEGRADED":
             assert time.monotonic() < deadline

@@ -39,13 +39,18 @@ def settings_for(kind, root):
 
 
 def run_job(root, kind, *lines):
-    """Run these lines as a program, which must succeed. Return the errors that it has logged."""
+    """Run these lines as a program, and return the errors that it has logged.
+
+    It must fail if its writes may be missing, and succeed otherwise.
+    """
     program = "\n".join([PREAMBLE, *lines])
     ended = run([sys.executable, "-c", program, root / "data", json.dumps(settings_for(kind, root))])
 
-    assert ended.code == 0, ended.err
+    errors = [line for line in ended.err.splitlines() if line.startswith("ERROR")]
+
+    assert ended.code == int(reports_missing_writes(errors)), ended.err
     assert "Traceback" not in ended.err, ended.err
-    return [line for line in ended.err.splitlines() if line.startswith("ERROR")]
+    return errors
 
 
 def reports_missing_writes(errors):

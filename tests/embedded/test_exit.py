@@ -103,6 +103,34 @@ logging.basicConfig(filename=log_file, filemode="w", format="%(levelname)s %(nam
 db = asyncio.new_event_loop().run_until_complete(neumann.open(data_dir, timeout_s=60, shared=True))
 os.rename(data_dir, data_dir + ".moved")  # This makes the store fail at exit.
 """
-    run_cleanly(program, tmp_path / "data", tmp_path / "log")
+    ended = run([sys.executable, "-c", program, tmp_path / "data", tmp_path / "log"])
 
+    assert ended.code == 1
     assert "ERROR neumann.embedded.exit_errors" in (tmp_path / "log").read_text()
+
+
+@pytest.mark.parametrize(
+    "ending",
+    [pytest.param("", id="never closed"), pytest.param("atexit.register(db.close)", id="closed at exit")],
+)
+def test_a_program_whose_last_write_is_not_uploaded_fails(tmp_path, ending):
+    """Bug: a job exited with 0, although the next run in a new container lacked its last write."""
+    program = f"""
+import atexit, os, sys
+os.chdir(sys.argv[1])
+atexit.register(print, "earlier handler")
+report = open("report", "w")
+report.write("buffered")
+
+import neumann.sync
+db = neumann.sync.open("data", protect="repo", timeout_s=60)
+db.wait_protected(60)
+os.rename("repo", "unmounted")
+db.put("t", "k", 1)
+{ending}
+"""
+    ended = run([sys.executable, "-c", program, tmp_path])
+
+    assert ended.code == 1, ended.err
+    assert ended.out == "earlier handler\n"
+    assert (tmp_path / "report").read_text() == "buffered"

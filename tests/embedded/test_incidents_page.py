@@ -16,7 +16,7 @@ from typing import NamedTuple
 import pytest
 
 import neumann.sync
-from neumann.errors import NeumannError, Unavailable, WrongHistory
+from neumann.errors import NeumannError, RefusedByState, Unavailable, WrongHistory
 from tests.embedded.driving import hide_command_line, run_program
 from tests.support.pages import DOCS, blocks
 
@@ -130,9 +130,9 @@ def overlap() -> Outcome:
 
 
 def remove_protect() -> Outcome:
-    with neumann.sync.open("data") as db:
+    with neumann.sync.open("data") as db, pytest.raises(RefusedByState):
         db.put("t", "unprotected", 3)
-    return Outcome({**ALL_ROWS, "unprotected": 3})
+    return Outcome(ALL_ROWS)
 
 
 # What causes each incident, by the words with which its row begins.

@@ -1,7 +1,7 @@
 """What `restore_if_missing` does with a data directory that is left from an earlier run.
 
 It compares the directory with the repository. An OUTDATED or EMPTY one is moved to `aside/` and restored, as
-is an OLD_IMAGE (test_old_images.py). A directory with a write that the repository lacks must be KEPT.
+is an OLD_IMAGE (test_old_images.py). One with a write that the repository lacks is in conflict, and refused.
 
 Each test starts in a working directory with these contents:
 
@@ -16,10 +16,12 @@ Any other name is a new directory.
 
 import contextlib
 import os
+import shlex
 import shutil
 import signal
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -32,16 +34,19 @@ from neumann.backup.data_directory.adopt import read_identity
 from neumann.backup.directory_verdict import DirectoryVerdict
 from neumann.embedded.options import config_of
 from neumann.env.disk import RealDisk
-from neumann.errors import RefusedByState, Unavailable, WrongHistory, WrongKey
+from neumann.errors import Corrupt, RefusedByState, Unavailable, WrongHistory, WrongKey
 from neumann.format.names import Paths
-from neumann.node.lifecycle.leftover import compare, set_aside
+from neumann.node.lifecycle.leftover import compare, is_of_another_cluster, set_aside
 from neumann.runtime import file_env
 from tests.embedded.driving import DAY_S, SHIFTED_CLOCK, keys
 from tests.support.apps import cluster_settings, node_pid
 from tests.support.polling import wait_until
 from tests.support.repositories import created
+from tests.support.unprotected import open_unprotected
 
 pytestmark = pytest.mark.integration
+
+CONFLICT = "conflict"
 
 
 def open_store(name, protect="repo", **settings):
@@ -78,17 +83,21 @@ def timeline_of(name):
 
 
 def write_locally(name, *rows):
-    """Write these rows without `protect`, so that the repository does not get them."""
-    with neumann.sync.open(name) as db:
+    """Write these rows so that the repository does not get them, as in a run that ends during an outage."""
+    with open_unprotected(name) as db:
         for key in rows:
             db.put("t", key, 1)
 
 
 def decision(name, node_id="embedded"):
     """Return how the directory compares with the repository, without changing either."""
-    return compare(
-        file_env(), config_of(os.path.abspath(name), node_id, {"protect": os.path.abspath("repo")})
-    )
+    config = config_of(os.path.abspath(name), node_id, {"protect": os.path.abspath("repo")})
+    try:
+        return compare(file_env(), config)
+    except WrongHistory as error:
+        if is_of_another_cluster(error):
+            raise
+        return CONFLICT
 
 
 def copy(source, target):
@@ -141,25 +150,63 @@ def test_an_outdated_directory_is_set_aside_and_restored():
     assert decision("crashed") is DirectoryVerdict.OUTDATED
 
 
-def test_a_directory_with_a_write_that_the_repository_lacks_is_kept(caplog):
+def test_a_directory_with_a_write_that_the_repository_lacks_is_kept():
+    """Bug: it was served without the other side's rows, and took writes that no backup had."""
     roll_repository_back_to_a()
     write_locally("A", "local")
     run_on("C", "c")
 
-    with in_conflict("A") as db:
-        errors = [record.message for record in caplog.records if record.levelname == "ERROR"]
-        assert any(timeline_of("C") in error for error in errors)
+    with pytest.raises(WrongHistory) as refused:
+        open_store("A")
+    assert timeline_of("C") in refused.value.remedy
+
+    # An operator can look at this side, and choose it.
+    with contextlib.suppress(Unavailable), neumann.sync.open("A", protect="repo") as db:
         assert keys(db) == ["a", "local"]
+    retire(timeline_of("C"))
+    assert run_on("A") == ["a", "local"]
     assert not os.path.exists("A/aside")
 
 
+def test_an_outdated_directory_is_not_served_after_a_failed_restore():
+    """Bug: the failure was only logged."""
+    for path in [*Path("repo").rglob("*.table"), *Path("repo").glob("wal/00000002-*.wal*")]:
+        data = path.read_bytes()
+        path.unlink()
+        middle = len(data) // 2
+        path.write_bytes(data[:middle] + bytes(byte ^ 255 for byte in data[middle:]))
+
+    with pytest.raises(neumann.NeumannError):
+        open_store("A")
+    with neumann.sync.open("A") as db:
+        assert keys(db) == ["a"]
+
+
+@pytest.mark.parametrize("name", ["A", "blank"])
+def test_an_outdated_directory_is_refused_with_protect_alone(name):
+    """Bug: without `restore_if_missing`, nothing was compared, and the old rows were served."""
+    with pytest.raises(RefusedByState):
+        neumann.sync.open(name, protect="repo")
+
+    assert run_on(name) == ["a", "b"]
+
+
+def test_a_corrupt_record_of_rivals_is_refused_until_it_is_deleted():
+    Path("B/raft/rivals").write_bytes(b"corrupt")
+    with pytest.raises(Corrupt) as refused:
+        open_store("B")
+
+    subprocess.run(shlex.split(refused.value.remedy.rpartition("run: ")[2]), check=True)
+    assert run_on("B") == ["a", "b"]
+
+
 def test_a_directory_is_kept_if_the_repository_has_lost_its_write_but_not_the_log_around_it():
-    # C restores. B then runs twice more, and writes a row in the first of these runs.
+    # C restores. B then writes a row, and uploads it in the first of two more runs.
     run_on("C")
-    for rows in (["late"], []):
-        with contextlib.suppress(Unavailable), neumann.sync.open("B", protect="repo") as db:
-            for key in rows:
-                db.put("t", key, 1)
+    write_locally("B", "late")
+    for _ in range(2):
+        with contextlib.suppress(Unavailable), neumann.sync.open("B", protect="repo"):
+            pass
     os.unlink("B/raft/rivals")  # as if it had not seen C
 
     # Delete the newest segment with a client's write, except for the last segment.
@@ -168,12 +215,12 @@ def test_a_directory_is_kept_if_the_repository_has_lost_its_write_but_not_the_lo
     with_write = next(segment for segment in reversed(earlier) if any(client_writes(archive, segment)))
     os.unlink(with_write.path)
 
-    assert decision("B") is DirectoryVerdict.KEPT
+    assert decision("B") is CONFLICT
 
 
 def test_a_directory_is_kept_if_a_copy_has_archived_other_writes_at_its_indexes():
     write_locally("blank", "other")
-    assert decision("blank") is DirectoryVerdict.KEPT
+    assert decision("blank") is CONFLICT
 
 
 def test_a_copy_is_told_from_the_original_after_their_log_has_expired():
@@ -181,7 +228,7 @@ def test_a_copy_is_told_from_the_original_after_their_log_has_expired():
     delete_archived_log(timeline_number=1)
 
     assert decision("A") is DirectoryVerdict.OUTDATED
-    assert decision("blank") is DirectoryVerdict.KEPT
+    assert decision("blank") is CONFLICT
 
 
 def test_a_script_that_only_reads_does_not_keep_an_outdated_directory():
@@ -199,7 +246,7 @@ def test_a_stray_writer_beside_an_idle_store_replaces_nothing():
         os.kill(pid, signal.SIGKILL)
         wait_until(lambda: node_pid("B") not in (0, pid), "the node process is restarted")
         assert keys(db) == ["a", "b"]
-    assert decision("B") is DirectoryVerdict.KEPT
+    assert decision("B") is CONFLICT
 
     # An operator can decide against B.
     copy("repo", "undecided")
@@ -224,7 +271,7 @@ def test_an_ancestor_and_a_sibling_are_replaced_after_a_run_without_writes():
     assert decision("sibling") is DirectoryVerdict.OUTDATED
 
     write_locally("sibling", "local")
-    assert decision("sibling") is DirectoryVerdict.KEPT
+    assert decision("sibling") is CONFLICT
 
 
 def test_a_restored_directory_that_never_ran_is_replaced_if_its_parent_has_continued():
@@ -239,7 +286,7 @@ def test_a_restore_to_an_earlier_time_elsewhere_undoes_only_uploaded_writes():
     assert run_on("B") == ["c"]
 
     write_locally("A", "local")
-    assert decision("A") is DirectoryVerdict.KEPT
+    assert decision("A") is CONFLICT
 
 
 @pytest.mark.parametrize(
@@ -258,8 +305,10 @@ def test_an_early_reader_does_not_prevent_the_restore(settings):
 
 def test_an_early_reader_with_the_same_protect_does_not_prevent_the_restore():
     write_locally("new")
-    with neumann.sync.open("new", protect="repo"):
-        assert run_on("new") == ["a", "b"]
+    with pytest.raises(RefusedByState):
+        neumann.sync.open("new", protect="repo")
+
+    assert run_on("new") == ["a", "b"]
 
 
 def test_the_store_of_an_early_reader_is_not_served_during_an_outage():
@@ -308,15 +357,40 @@ def test_rows_of_another_cluster_are_refused():
         decision("foreign")
 
 
-def test_an_unreadable_repository_does_not_prevent_the_start():
-    shutil.rmtree("repo")
-    open("repo", "w").close()
+@pytest.mark.parametrize("outage", ["unreadable", "missing", "empty mount point"])
+def test_an_outage_prevents_only_a_start_with_restore_if_missing(outage):
+    """Bug: a directory that could not be compared was served, however old it was."""
+    os.rename("repo", "away")
+    if outage == "unreadable":
+        Path("repo").touch()
+    elif outage == "empty mount point":
+        os.mkdir("repo")
 
-    with open_store("A") as db:
-        assert keys(db) == ["a"]
+    with pytest.raises(Unavailable):
+        open_store("B")
+
+    with neumann.sync.open("B", protect="repo") as db:
+        assert keys(db) == ["a", "b"]
         # End the outage, so that `close` can upload.
-        os.unlink("repo")
-        os.rename("repo-before-B", "repo")
+        if outage == "unreadable":
+            os.unlink("repo")
+        os.rename("away", "repo")
+        db.wait_protected(timeout_s=60)
+
+
+def test_a_reload_and_a_restarted_node_process_carry_on_during_an_outage():
+    with open_store("B") as db:
+        db.wait_protected()
+        os.rename("repo", "away")
+        pid = node_pid("B")
+        os.kill(pid, signal.SIGKILL)
+        wait_until(lambda: node_pid("B") not in (0, pid), "the node process is restarted")
+        assert keys(db) == ["a", "b"]
+
+        with open_store("B", value_bytes_max="2 MiB") as reloaded:
+            assert keys(reloaded) == ["a", "b"]
+            os.rename("away", "repo")
+            reloaded.wait_protected(timeout_s=60)
 
 
 def test_a_member_of_a_cluster_is_never_compared():
@@ -389,8 +463,8 @@ def test_a_restored_directory_that_starts_late_hides_no_write_whose_log_has_expi
             os.unlink(segment.path)
 
     assert decision("late") is DirectoryVerdict.OUTDATED
-    with pytest.raises(Unavailable), neumann.sync.open("late", protect="repo") as db:
-        db.put("t", "stale", 1)
+    with pytest.raises(RefusedByState):
+        neumann.sync.open("late", protect="repo")
     assert run_on("new") == ["a", "b", "later"]
 
 
@@ -402,4 +476,4 @@ def test_a_restore_to_an_earlier_time_stands_after_the_undone_log_has_expired():
 
     assert decision("B") is DirectoryVerdict.OUTDATED
     write_locally("B", "local")
-    assert decision("B") is DirectoryVerdict.KEPT
+    assert decision("B") is CONFLICT

@@ -89,6 +89,9 @@ def test_a_close_right_after_the_loss_was_noticed_reports_it(tmp_path, monkeypat
 
     if at_exit:
         caplog.clear()
+        monkeypatch.setattr(
+            "neumann.env.exit_code.fail", lambda: None
+        )  # It would change pytest's own exit code.
         _detach_all()  # the exit handler
         assert any(
             isinstance(argument, StorageFailed) for record in caplog.records for argument in record.args

@@ -188,24 +188,23 @@ def test_archive_stop_is_refused_while_protect_is_set(repo):
 
 @pytest.mark.usefixtures("stopped")
 @pytest.mark.parametrize("shared", [False, True])
-def test_archive_stop_ends_the_warning(shared, caplog):
-    """Bug: the warning continued until an operator deleted two hidden files, and then until a restart."""
-    logger = "neumann.node.lifecycle.protection_note"
+def test_writes_without_protect_are_refused_until_archive_stop(shared):
+    """Bug: a script without `protect` wrote rows that no backup had, with only a warning."""
     with neumann.sync.open("data", shared=shared) as db:
-        [warning] = warnings_in(caplog, logger)
-        assert warning.index("pass protect") < warning.index("call archive_stop")
-        assert "rm " not in warning
+        with pytest.raises(RefusedByState) as refused:
+            db.put("t", "script", 1)
+        remedy = refused.value.remedy
+        assert remedy.index("pass protect") < remedy.index("call archive_stop")
+        assert db.get("t", "script") is None
 
         db.archive_stop("unprotected")
-        caplog.clear()
-        if shared:  # A script attaches to the same node process.
-            neumann.sync.open("data").close()
+        db.put("t", "script", 2)
         with pytest.raises(RefusedByState):
             db.archive_stop("again")
 
     with neumann.sync.open("data", shared=shared) as db:
+        db.put("t", "script", 3)
         assert db.status().verdict == "SAFE"
-    assert warnings_in(caplog, logger) == []
 
 
 def test_archive_stop_deletes_the_note_that_an_earlier_release_has_left():

@@ -1,6 +1,7 @@
 """How long `open` and `close` wait for a slow repository, in virtual time.
 
-`open` compares an existing directory with the repository, and gives up on a silent one after COMPARE_S.
+`open` compares an existing directory with the repository, and gives up on a silent one after COMPARE_S,
+or after GLANCE_S without `restore_if_missing`.
 `close` has SHUTDOWN_S for its upload. An automatically restored store gets "overtime" for unfinished backup
 work once its log is uploaded.
 
@@ -13,7 +14,9 @@ from random import Random
 
 import pytest
 
+from neumann.errors import Unavailable
 from neumann.node.lifecycle.leftover import COMPARE_S
+from neumann.node.lifecycle.start_check import GLANCE_S
 from neumann.node.protection.rivals import Rivals
 from neumann.node.replica.archive.archiving import SHUTDOWN_S
 from tests.campaigns.instances.blocking import pause
@@ -57,12 +60,26 @@ def test_a_slow_link_does_not_revive_an_outdated_directory():
     after_runs_on_two_machines(script)
 
 
-@pytest.mark.parametrize(("is_current", "read_s"), [(True, 2.0), (False, 1000.0)], ids=["current", "silent"])
-def test_a_current_directory_and_a_silent_repository_get_no_more_time(is_current, read_s):
+@pytest.mark.integration
+def test_a_slow_link_does_not_refuse_a_current_directory():
     async def script(world, outdated, current, empty):
-        instance = world.start(current if is_current else outdated)
-        instance.link.read_s = read_s
-        assert await asyncio.wait_for(instance.open(), COMPARE_S + 2) is None
+        instance = world.start(current)
+        instance.link.read_s = COMPARE_S - 1
+        assert await instance.open() is None
+        assert instance.overridden is None
+
+    after_runs_on_two_machines(script)
+
+
+@pytest.mark.integration
+def test_a_silent_repository_refuses_the_start_but_not_one_without_restore_if_missing():
+    """Bug: an outdated directory was served when the comparison had run out of time."""
+
+    async def script(world, outdated, current, empty):
+        instance = world.start(outdated)
+        instance.link.read_s = 1000.0
+        assert await asyncio.wait_for(instance.open(), COMPARE_S + GLANCE_S + 2) is None
+        assert type(instance.overridden) is Unavailable
 
     after_runs_on_two_machines(script)
 

@@ -91,7 +91,13 @@ class Rollback(Site):
             (self.root / f"image-{member.id}").rename(member.data)
 
         # The images run, and take a snapshot beyond the end of the archive. No restore may use it.
-        cluster.start()
+        # A single node with `protect` starts on its image only while it cannot read the repository.
+        if self.archiving == "protect" and len(cluster.members) == 1:
+            unmounted = self.repository.rename(self.root / "unmounted")
+            cluster.start()
+            unmounted.rename(self.repository)
+        else:
+            cluster.start()
         for number in range(50):
             self.put("since", number)
         self.put_expiring("since")

@@ -5,14 +5,16 @@ from __future__ import annotations
 from dataclasses import replace
 
 from neumann.config import Config
+from neumann.env.lock import is_locked
 from neumann.env.net import PatientNet
 from neumann.env.tls import tls_of
+from neumann.errors import NeumannError
 from neumann.format.names import Paths
-from neumann.node.discovery.decision import decide
+from neumann.node.discovery.decision import Action, Decision, decide
 from neumann.node.discovery.formation import Formation
 from neumann.node.discovery.local_disk import look
 from neumann.node.discovery.states import DiskState, PeerReport
-from neumann.node.lifecycle import restoring
+from neumann.node.lifecycle import restoring, start_check
 from neumann.runtime import real_env
 
 
@@ -35,6 +37,11 @@ async def explain_start(config: Config, *, bootstrap: bool) -> str:
         restores=config.backup.restore_if_missing,
     )
     decision = restoring.check_repository(env, config, decision, bootstrap=bootstrap)
+    if decision.action is Action.RUN and not is_locked(paths.lock):
+        try:
+            await start_check.refuse_outdated(start_check.RealFiles(), config)
+        except NeumannError as error:
+            decision = Decision(Action.REFUSE, error.message, error.remedy)
     formation.close()
     await env.net.close()
 

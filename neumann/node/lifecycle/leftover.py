@@ -1,38 +1,36 @@
-"""Decides whether `restore_if_missing` replaces a data directory that is left over from an earlier run.
+"""Compares a data directory that is left over from an earlier run with its repository.
 
 An existing directory may be stale: an application without a volume can return to a machine that still has its
 old directory, and a volume can be rolled back to an image. Serving it would hide the later writes, and fork
 the history. This module reads the directory and the repository. backup/directory_verdict.py compares them.
 
-In doubt the directory is kept, so that neither another writer in the repository nor an outage keeps the
-application from starting. The exception is a placeholder (see `is_placeholder`), which has nothing to serve.
+Whatever does not show the directory to be current or outdated is raised. start_check.py decides what that
+means for a start.
 """
 
 from __future__ import annotations
 
 import contextlib
-from functools import partial
+import shlex
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from neumann.backends import activity
-from neumann.backends.base import Backend
 from neumann.backup.archive import claim
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.conflict import Conflict
-from neumann.backup.archive.log_keys import after_index, parse_name
 from neumann.backup.archive.writes import last_index
 from neumann.backup.data_directory import swap
 from neumann.backup.data_directory.adopt import read_identity
-from neumann.backup.directory_verdict import Directory, DirectoryVerdict, judge_directory
+from neumann.backup.directory_verdict import Directory, DirectoryVerdict, end_if_overtaken, judge_directory
 from neumann.backup.files.access import backends_of, open_repository
 from neumann.backup.files.header_cache import open_log, with_histories
 from neumann.backup.files.lost_timelines import lost_successors
 from neumann.config import Config
 from neumann.env.interfaces import Clock, Disk, Env
-from neumann.env.loggers import get_logger
-from neumann.errors import Corrupt, NeumannError, Unavailable, WrongHistory
-from neumann.format import names, node_files
-from neumann.format.ids import Timeline
+from neumann.errors import Corrupt, NeumannError, RefusedByState, Unavailable, WrongHistory
+from neumann.format import node_files
+from neumann.format.history import History
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.node.discovery.decision import Action, Decision
@@ -40,7 +38,7 @@ from neumann.node.discovery.local_disk import look
 from neumann.node.lifecycle import protection_note, seen_rivals
 from neumann.node.lifecycle.restoring import check_repository
 from neumann.node.lifecycle.unused_store import never_held_a_row
-from neumann.remedy import repository_options
+from neumann.remedy import admin_command, mount_or_create, repository_options
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.wal import TwoSlotFile
 from neumann.storage.wal.classify import Verdict
@@ -48,11 +46,10 @@ from neumann.storage.wal.discover import Expected, LogFiles, list_segments
 from neumann.storage.wal.recover import examine
 from neumann.storage.wal.segment_file import configurations_of
 
-log = get_logger(__name__)
-
 COMPARE_S = 15.0
-"""How long a repository that fails or does not respond delays the start of an existing directory."""
-_NAMES_PER_LISTING = 10
+"""How long a start with `restore_if_missing` waits for a repository that fails or does not respond."""
+_OWNER = "repository_cluster_id"
+_START_UNPROTECTED = "a start without restore_if_missing serves this directory, without protecting its writes"
 
 
 class _LocalStore(NamedTuple):
@@ -63,56 +60,60 @@ class _LocalStore(NamedTuple):
 
 
 class Deadline:
-    """The time at which a start stops waiting for `compare`.
+    """The time at which a start stops waiting for `compare`: `limit_s` after the repository's last bytes.
 
-    It is normally COMPARE_S after the last bytes from the repository, so that a slow link does not cause an
-    outdated directory to be served. For a directory on the newest timeline it is COMPARE_S after the start,
-    because more time would only go into downloading the directory's own log.
-
-    The threads of `compare` update it, without a lock. The event loop polls `left_s`, and sets `is_missed`.
+    So neither a slow link nor a large directory fails the comparison. The threads of `compare` update this
+    without a lock, and the event loop polls `has_passed`.
     """
 
-    def __init__(self, clock: Clock) -> None:
-        self.may_be_postponed = True
-        self.is_missed = False
-        """Whether the start has continued without the result."""
+    def __init__(self, clock: Clock, limit_s: float = COMPARE_S) -> None:
+        self.limit_s = limit_s
         self._clock = clock
-        self._started_ns = self._received_ns = clock.monotonic_ns()
+        self._received_ns = clock.monotonic_ns()
+        self._is_paused = False
 
     @property
-    def left_s(self) -> float:
-        since_ns = self._received_ns if self.may_be_postponed else self._started_ns
-        return COMPARE_S - (self._clock.monotonic_ns() - since_ns) / 1e9
+    def has_passed(self) -> bool:
+        return not self._is_paused and (self._clock.monotonic_ns() - self._received_ns) / 1e9 >= self.limit_s
 
     def note_received(self) -> None:
         self._received_ns = self._clock.monotonic_ns()
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Wrap work on the data directory, whose time does not count against the repository."""
+        self._is_paused = True
+        try:
+            yield
+        finally:
+            self.note_received()
+            self._is_paused = False
 
 
 def compare(env: Env, config: Config, deadline: Deadline | None = None) -> DirectoryVerdict:
     """Compare the data directory with its repository, and return whether it is kept or why it is replaced.
 
-    A conflict with `latest` and a failed comparison are logged, and give KEPT. This blocks, but holds no lock
-    while it reads the repository.
+    This blocks, but holds no lock while it reads the repository.
 
     Raises:
-        WrongHistory: The directory is not empty, and the repository belongs to another cluster.
+        WrongHistory: The directory conflicts with the repository, or has rows of another cluster.
         ArchiveGap: The repository has lost the files of a later run.
-        Unavailable: The comparison has failed, and the directory is a placeholder.
+        RefusedByState: The directory is outdated, but only an operator may replace it.
+        Corrupt: The directory's record of its rivals can't be read.
+        Unavailable: The comparison has failed, so the directory may be outdated.
     """
-    paths = Paths(config.node.data_dir)
     deadline = deadline or Deadline(env.clock)
-    backends_of(env).outlast_outages(COMPARE_S)
+    backends_of(env).outlast_outages(deadline.limit_s)
 
     try:
-        store = _read_sole_member(env.disk, paths, config.node.id)
+        with deadline.paused():
+            store = _read_if_usable(env.disk, config)
         if store is None:
             return DirectoryVerdict.KEPT
         with contextlib.closing(backends_of(env)), activity.listening_to_call(deadline.note_received):
             outcome = _compare_with_repository(env, config, store, deadline)
     except (NeumannError, OSError) as error:
-        if not deadline.is_missed:  # after the deadline, the start calls this itself
-            keep_uncompared(env, config, str(error))
-        return DirectoryVerdict.KEPT
+        raise uncompared(env, config, str(error)) from error
 
     if isinstance(outcome, NeumannError):
         raise outcome
@@ -122,9 +123,9 @@ def compare(env: Env, config: Config, deadline: Deadline | None = None) -> Direc
 def _compare_with_repository(
     env: Env, config: Config, store: _LocalStore, deadline: Deadline
 ) -> DirectoryVerdict | NeumannError:
-    """Return the verdict, or the error that must stop the start.
+    """Return the verdict, or the error for what the comparison has found.
 
-    That error is not raised here, because `compare` would take it for a failed comparison, and continue.
+    That error is not raised here, because `compare` would take it for a failed comparison.
     """
     location = config.backup.protect
     history = store.manifest.history
@@ -134,8 +135,10 @@ def _compare_with_repository(
     first_action = None
     if is_empty:
         first_start = _first_start(env, config)
-        if first_start.action is Action.WAIT and not (first_start.has_backups or first_start.public_reason):
-            return Unavailable(first_start.reason, remedy=first_start.remedy)  # There is no repository.
+        if first_start.action is Action.WAIT and not first_start.has_backups:
+            return Unavailable(
+                first_start.reason, remedy=first_start.remedy
+            )  # It is missing, or can't be read.
         first_action = first_start.action
     if first_action is Action.FORM:
         return DirectoryVerdict.KEPT
@@ -145,12 +148,14 @@ def _compare_with_repository(
         is_owner = history.cluster_id in claim.owners(repository.backend)
         return DirectoryVerdict.KEPT if is_owner else DirectoryVerdict.EMPTY
 
-    deadline.may_be_postponed = not _is_newest(repository.backend, history.timeline)
     archive = open_log(repository)
     if not archive.histories:  # the manifests of backups name their timelines too
         with_histories(archive, repository.backups(with_records=False))
 
     owners = archive.cluster_ids() or claim.owners(repository.backend)
+    is_missing = not owners and not backends_of(env).is_created(location)
+    if is_missing and _may_have_successor(env.disk, config, history):  # The volume may not be mounted.
+        raise Unavailable("there is no repository", remedy=mount_or_create(location))
     if owners and history.cluster_id not in owners:
         if is_empty:
             return DirectoryVerdict.EMPTY
@@ -159,9 +164,10 @@ def _compare_with_repository(
             f"{root} has rows of cluster {history.cluster_id.hex()}, and {location} is the "
             f"repository of cluster {min(owners).hex()}",
             remedy=f"correct the path or protect; or, to restore instead, move {root} elsewhere",
+            detail={_OWNER: min(owners).hex()},
         )
 
-    verdict = _compare_in_cluster(env.disk, config, store, archive, is_empty=is_empty)
+    verdict = _compare_in_cluster(env.disk, config, store, archive, deadline, is_empty=is_empty)
     if verdict in (
         DirectoryVerdict.KEPT,
         DirectoryVerdict.OLD_IMAGE,
@@ -172,18 +178,30 @@ def _compare_with_repository(
     return verdict
 
 
-def keep_uncompared(env: Env, config: Config, cause: str) -> None:
-    """Log that the directory is kept because the comparison has failed.
-
-    For a placeholder, raise Unavailable instead, as the start of a missing directory would.
-    """
+def uncompared(env: Env, config: Config, cause: str) -> Unavailable:
+    """Return the error for a comparison that has failed. This blocks."""
     root, location = config.node.data_dir, config.backup.protect
+    remedy = "start again when the repository can be read"
     if is_placeholder(env, config):
-        raise Unavailable(
-            f"{root} is empty, and {location} can't be checked for backups: {cause}",
-            remedy="open the store again when the repository can be read",
+        return Unavailable(
+            f"{root} is empty, and {location} can't be checked for backups: {cause}", remedy=remedy
         )
-    log.warning("%s is not replaced, because comparing it with %s failed: %s", root, location, cause)
+    return Unavailable(
+        f"{root} may be outdated, and can't be compared with {location}: {cause}",
+        remedy=f"{remedy}; if no other instance has run since this directory was last used, you can also "
+        "start it without restore_if_missing",
+    )
+
+
+def is_of_another_cluster(error: NeumannError) -> bool:
+    """Return whether this error of `compare` says that the repository belongs to another cluster."""
+    return _OWNER in error.detail
+
+
+def _may_have_successor(disk: Disk, config: Config, history: History) -> bool:
+    """Return whether this store has had a repository, from which another instance could continue it."""
+    is_restored = len(history.records) > 1
+    return is_restored or bool(protection_note.find(disk, config.node.data_dir))
 
 
 def is_placeholder(env: Env, config: Config) -> bool:
@@ -191,11 +209,8 @@ def is_placeholder(env: Env, config: Config) -> bool:
     root = config.node.data_dir
     if protection_note.find(env.disk, root):
         return False
-    try:
-        store = _read_sole_member(env.disk, Paths(root), config.node.id)
-        return store is not None and never_held_a_row(store.manifest, store.log)
-    except (Corrupt, FileNotFoundError):  # the starting node repairs or reports its own files
-        return False
+    store = _read_if_usable(env.disk, config)
+    return store is not None and never_held_a_row(store.manifest, store.log)
 
 
 def set_aside(env: Env, root: str) -> None:
@@ -214,22 +229,12 @@ def _first_start(env: Env, config: Config) -> Decision:
     return check_repository(env, config, Decision(Action.FORM, "", ""), bootstrap=True)
 
 
-def _is_newest(backend: Backend, timeline: Timeline) -> bool:
-    """Return whether the archive has this timeline, and it is neither retired nor possibly replaced.
-
-    Names in the archive sort by timeline counter, so two short listings are enough.
-    """
-    # A sibling has the same counter, so it may sort before this timeline even if it began later.
-    before_siblings = after_index(Timeline(timeline.counter, 0), 0)
-    after_own_log = names.history_name(timeline)
-    listed = [
-        *backend.list(names.WAL, after=before_siblings, limit=_NAMES_PER_LISTING),
-        *backend.list(names.WAL, after=after_own_log, limit=_NAMES_PER_LISTING),
-    ]
-
-    timelines = {log_name.timeline for log_name in map(parse_name, listed) if log_name is not None}
-    timelines.update(filter(None, map(names.parse_history, listed)))
-    return timelines == {timeline} and names.retired_name(timeline) not in listed
+def _read_if_usable(disk: Disk, config: Config) -> _LocalStore | None:
+    """Call `_read_sole_member`, and return None for a directory that the starting node refuses or repairs."""
+    try:
+        return _read_sole_member(disk, Paths(config.node.data_dir), config.node.id)
+    except (NeumannError, FileNotFoundError, NotADirectoryError, IsADirectoryError, PermissionError):
+        return None
 
 
 def _read_sole_member(disk: Disk, paths: Paths, node_id: str) -> _LocalStore | None:
@@ -271,11 +276,8 @@ def _has_other_members(store: _LocalStore) -> bool:
     return len(configurations[-1].members) > 1
 
 
-def _is_log_intact(disk: Disk, paths: Paths, store: _LocalStore) -> bool:
-    """Return whether a start would keep the whole log, and `store.log` has read it to its end.
-
-    A torn batch does not pass, because corruption of acknowledged writes above the sync mark looks the same.
-    """
+def _examine_log(disk: Disk, paths: Paths, store: _LocalStore) -> Verdict:
+    """Return what a start would do with the log. It is INTACT only if `store.log` has read it to its end."""
     history = store.manifest.history
     files = LogFiles(disk, paths.wal, history.cluster_id, history.timeline)
     mark_file = TwoSlotFile(disk, paths.sync_mark, node_files.encode_mark_slot, node_files.decode_mark)
@@ -284,37 +286,79 @@ def _is_log_intact(disk: Disk, paths: Paths, store: _LocalStore) -> bool:
         segments, _ = list_segments(files)
         chain, rule = examine(files, segments, Expected(mark, store.manifest.point))
     except Corrupt:  # the starting node repairs or reports its own files
-        return False
-    return rule.verdict is Verdict.INTACT and chain.end.index == last_index(store.log, history.timeline)
+        return Verdict.REFUSED
+
+    if rule.verdict is Verdict.INTACT and chain.end.index != last_index(store.log, history.timeline):
+        return Verdict.CORRUPT
+    return rule.verdict
 
 
 def _compare_in_cluster(
-    disk: Disk, config: Config, store: _LocalStore, archive: Catalog, *, is_empty: bool
-) -> DirectoryVerdict:
-    """Compare the directory with the archive of its own cluster. A conflict is logged, and gives KEPT."""
+    disk: Disk, config: Config, store: _LocalStore, archive: Catalog, deadline: Deadline, *, is_empty: bool
+) -> DirectoryVerdict | NeumannError:
+    """Compare the directory with the archive of its own cluster."""
     history = store.manifest.history
     paths = Paths(config.node.data_dir)
+    options = repository_options(config.backup.protect, config.backup.encryption_key_file)
+    try:
+        rivals = seen_rivals.read(disk, paths)
+    except Corrupt as error:
+        return Corrupt(
+            f"{paths.root} can't be compared with {config.backup.protect}: {error.message}",
+            remedy="this file records other instances that ran at the same time as this one; if none did, "
+            f"or the repository has the state that you want, run: {shlex.join(['rm', paths.rivals])}",
+        )
+
+    def examine_log() -> Verdict:
+        with deadline.paused():
+            return _examine_log(disk, paths, store)
+
     directory = Directory(
         history,
         store.log,
-        is_log_intact=partial(_is_log_intact, disk, paths, store),
+        # A torn batch does not pass: corruption of acknowledged writes above the sync mark looks the same.
+        is_log_intact=lambda: examine_log() is Verdict.INTACT,
         is_empty=is_empty,
-        rivals=seen_rivals.read(disk, paths),
+        rivals=rivals,
         uploaded_index=protection_note.uploaded_index(disk, config, history.timeline),
     )
-
     verdict = judge_directory(directory, archive)
+
     if isinstance(verdict, Conflict):
-        _log_conflict(config, verdict)
-        return DirectoryVerdict.KEPT
+        return WrongHistory(
+            f"{paths.root} conflicts with {config.backup.protect}: {verdict.cause}",
+            remedy=f"{_START_UNPROTECTED}; {verdict.remedy(options)}",
+            detail=verdict.detail,
+        )
+
+    # A directory that must not be replaced may still lack writes of its own timeline.
+    if verdict is DirectoryVerdict.KEPT and end_if_overtaken(store.log, archive, history.timeline):
+        match examine_log():  # With any other result, the starting node reports the corruption.
+            case Verdict.TORN:
+                return outdated(config, DirectoryVerdict.OLD_IMAGE, may_be_replaced=False)
+            case Verdict.INTACT:
+                return WrongHistory(
+                    f"{paths.root} conflicts with {config.backup.protect}, which has other writes of its "
+                    "timeline: either the directory was rolled back, or a copy of it has run",
+                    remedy=f"{_START_UNPROTECTED}; compare the two, and keep one "
+                    "(docs/runbook.md, Machines were rolled back)",
+                )
     return verdict
 
 
-def _log_conflict(config: Config, conflict: Conflict) -> None:
-    log.error(
-        "%s conflicts with %s, and starts as it is: %s; %s",
-        config.node.data_dir,
-        config.backup.protect,
-        conflict.cause,
-        conflict.remedy(repository_options(config.backup.protect, config.backup.encryption_key_file)),
+def outdated(config: Config, verdict: DirectoryVerdict, *, may_be_replaced: bool) -> RefusedByState:
+    """Return the refusal of an outdated directory. `may_be_replaced` offers `restore_if_missing`."""
+    backup = config.backup
+    options = repository_options(backup.protect, backup.encryption_key_file)
+    restore = f"run: {admin_command('restore', *options, '--until', 'latest', on=config.node_flags)}"
+    if may_be_replaced:
+        restore = f"pass restore_if_missing=True, or {restore}"
+
+    # In the other cases, the later state may be on the directory's own timeline.
+    keep = "set protect to a new repository"
+    if verdict is DirectoryVerdict.OUTDATED:
+        keep = f"retire its timeline (docs/runbook.md, Two timelines conflict), or {keep}"
+    return RefusedByState(
+        f"{config.node.data_dir} is outdated: {backup.protect} has a later state",
+        remedy=f"if a stray copy wrote that state, {keep}; to continue from that state, {restore}",
     )

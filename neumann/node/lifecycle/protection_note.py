@@ -1,4 +1,4 @@
-"""Remembers that a data directory was opened with `protect`, so that an `open` without it can warn.
+"""Remembers that a data directory was opened with `protect`, so that an `open` without it can't write.
 
 The *note* is an empty file in the directory. It holds no settings: the directory may be a copy, which must
 never upload to the original's repository. Its name is hidden, so released versions ignore it, and it outlasts
@@ -7,17 +7,14 @@ a restore into the directory. `archive_stop` deletes it.
 
 from __future__ import annotations
 
-import logging
 import shlex
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 from neumann.config import Config
 from neumann.env import local
 from neumann.env.files import read_file, write_durable
 from neumann.env.interfaces import Disk
 from neumann.env.loggers import get_logger
-from neumann.errors import Corrupt
+from neumann.errors import Corrupt, RefusedByState
 from neumann.format.ids import Timeline
 from neumann.remedy import admin_command
 
@@ -31,7 +28,7 @@ def write(disk: Disk, root: str) -> None:
         if not disk.exists(path):
             write_durable(disk, path, b"")
     except OSError as error:
-        log.warning("%s could not be written, so an open without protect may not warn: %s", path, error)
+        log.warning("%s could not be written, so an open without protect may write: %s", path, error)
 
 
 def find(disk: Disk, root: str) -> list[str]:
@@ -73,38 +70,32 @@ def last_repository(disk: Disk, root: str) -> str:
     return location
 
 
-def warning(disk: Disk, config: Config) -> str:
-    """Return a warning for `log` if this configuration leaves a protected directory unprotected, or ""."""
+def write_refusal(disk: Disk, config: Config) -> RefusedByState | None:
+    """Return the error for every write, if a protected store without peers is open without `protect`."""
     root = config.node.data_dir
-    if config.backup.protect or not (notes := find(disk, root)):
+    if config.archives or config.node.others or not find(disk, root):
+        return None
+    return RefusedByState(
+        f"{root} is a protected store, but is open without protect, so no backup would have its writes",
+        remedy="pass protect and the application's other settings to open, or in the OPTIONS of a Django "
+        'cache; in a copy, or to end protection on purpose, call archive_stop("unprotected")',
+    )
+
+
+def warning(disk: Disk, config: Config) -> str:
+    """Return a warning for `log` if a protected member of a cluster is open without `protect`, or "".
+
+    Its writes are not refused, because its peers may still have the setting.
+    """
+    root = config.node.data_dir
+    if config.backup.protect or not config.node.others or not (notes := find(disk, root)):
         return ""
 
+    # Only the leader runs archive_stop, so the other members keep their notes.
     stop = admin_command("archive-stop", "--reason", "unprotected", on=config.node_flags)
-    text = (
+    return (
         f"{root} is a protected store, but is open without protect: its writes reach no repository until it "
         "is opened with protect again. Unless it is a copy, pass protect and the application's other "
         'settings to open. To end protection on purpose, call archive_stop("unprotected"), or run '
-        f"`{stop}` while the store is open"
+        f"`{stop}` while the store is open, and then run `{shlex.join(['rm', '-f', *notes])}` on each member"
     )
-    if config.node.others:  # Only the leader runs archive_stop, so the other members keep their notes.
-        text += f", and then run `{shlex.join(['rm', '-f', *notes])}` on each member"
-    return text
-
-
-@contextmanager
-def without_warning() -> Iterator[None]:
-    """Suppress the warnings about missing protection while the block runs.
-
-    This is for a command that opens a stopped store without its settings, and explains that itself.
-    """
-    # After a few seconds, the node's own logger would repeat that the log is not uploaded.
-    loggers = log.logger, get_logger("neumann.node.change_log").logger
-    levels = {logger: logger.level for logger in loggers}
-    for logger in levels:
-        logger.setLevel(logging.ERROR)
-
-    try:
-        yield
-    finally:
-        for logger, level in levels.items():
-            logger.setLevel(level)

@@ -4,7 +4,8 @@
    of `latest` has those writes, or is refused with a remedy that can keep them. Only an operator discards
    them.
 2. An application that runs one instance at a time is not refused, unless it starts on a directory that has
-   diverged. That conflict is reported immediately, and neither side is discarded.
+   diverged. That start is refused. If an operator overrides the refusal, the conflict is reported
+   immediately, and neither side is discarded.
 3. A printed `timeline-retire` command, alone or after another one, loses only the writes that it said it
    would discard. Otherwise it is refused, and changes nothing.
 4. A restore of `latest` has the same outcome as it would have if no history file had expired.
@@ -164,8 +165,15 @@ class Checker:
             is_kept = instance.timeline == directory.timeline
             require(is_kept or not directory.reported_rival, "replaced", f"{instance.name} had seen a rival")
 
-        # Without an excuse, the instance must serve the current state.
+        # Only another running instance, or an operator who overrides a refusal, excuses a stale start.
         missing = self.promised - rows
+        if instance.overridden:
+            self.refused(instance, instance.overridden)
+        elif self.excuse != "overlap" and not self.bucket.latest().refusal:
+            stale = missing & self.bucket.latest().rows - self._undone
+            require(not stale, "stale", f"{instance.name} was not refused, and lacks {sorted(stale)}")
+
+        # Without an excuse, the instance must serve the current state.
         if not self.excuse:
             require(not missing, "stale", f"{instance.name} serves without {sorted(missing)}")
             require(

@@ -91,11 +91,15 @@ FAULTS = {
             )
         ],
     ),
-    "slow-link-revives-an-outdated-directory": Fault(
+    "failed-comparison-revives-an-outdated-directory": Fault(
         seed=0,
         rules=("stale",),
         patches=[
-            _patch("node.lifecycle.leftover:_is_newest", "return timelines", "return True or timelines")
+            _patch(
+                "node.lifecycle.leftover:compare",
+                "raise uncompared(env, config, str(error)) from error",
+                "return DirectoryVerdict.KEPT",
+            )
         ],
     ),
     "rolled-back-directory-is-served": Fault(
