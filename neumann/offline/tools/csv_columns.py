@@ -20,6 +20,8 @@ from neumann.offline.tools.import_records import EXPIRES_COLUMN, Notice, Notify,
 
 _LONG_INTEGER = 10**17
 """An integer from this size on may be an id."""
+_VERSION_PLACES = range(2, 4)
+"""The lengths of a fraction that may be a version's second part. A longer one is a measurement's."""
 _ADVICE_RAW = "--raw keeps the apostrophe"
 _ADVICE_MISSING_VALUE = (
     'if that means a missing value, leave such cells empty (in R: write.csv(..., na="")), '
@@ -45,7 +47,7 @@ class _Column:
         ambiguous: A number whose value depends on the locale, such as 3,5.
         fraction: A number that stays text because of its form, such as .097.
         lossy: A number whose digits change when it is parsed, such as 1.10.
-        padded: A number whose fraction has several digits and ends in a zero.
+        padded: A number that may be a version, and ends in a zero.
         places: How many digits the fractions have.
         long_integer: An integer so long that it may be meant as text.
         not_finite: A word such as nan or inf.
@@ -166,7 +168,7 @@ def _add_evidence(column: _Column, cell: _Cell, delimiter: str, decimal: str | N
         column.long_integer = column.long_integer or cell
     if type(value) is float and (fraction := stripped.partition(".")[2]).isdigit():
         column.places.add(len(fraction))
-        if len(fraction) > 1 and fraction.endswith("0"):
+        if len(fraction) in _VERSION_PLACES and fraction.endswith("0"):
             column.padded = column.padded or cell
     if column.lossy is None and type(value) in (int, float):
         written = csv_values.normalize_number(stripped, decimal)

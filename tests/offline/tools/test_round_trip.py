@@ -185,6 +185,12 @@ def test_prices_are_numbers(cells):
     assert imported(content) == {cell: float(cell) for cell in cells}
 
 
+def test_coordinates_are_numbers():
+    """Bug: they were refused like versions if their lengths differed and one ended in a zero."""
+    content = "key,value\nberlin,13.405\nnew york,-74.0060\nrome,12.496366\n"
+    assert imported(content) == {"berlin": 13.405, "new york": -74.006, "rome": 12.496366}
+
+
 def json_lines(*numbers):
     return "".join(f'{{"key": "k{line}", "value": {number}}}\n' for line, number in enumerate(numbers, 1))
 
