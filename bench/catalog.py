@@ -47,6 +47,7 @@ GROUPS = {
         "ycsb",
         "find",
         "sql_filter",
+        "imports",
         "queue_shared",
     ),
     "memory and disk space": (

@@ -32,6 +32,8 @@ _TAGS = frozenset({_BYTES, _EXT, _MAP, _FLOAT, _PACKED})
 _LEVELS_MAX = 150
 """Deeper lists and maps are shown as `$msgpack`. Many readers of JSON take fewer levels than MessagePack."""
 
+_KEPT_DIGITS = 15
+"""A float keeps so many significant digits of any number."""
 _FLOAT_DIGITS = 17
 """A program needs at most so many significant digits to print a float."""
 _FINE_FLOATS_MAX = 2.0**43
@@ -127,12 +129,17 @@ def _parse_float(text: str) -> float:
     return number
 
 
-def _parse_exact_float(text: str) -> float:
-    """Parse a number like `_parse_float`, and raise InexactNumber unless the float keeps its digits."""
+def parse_exact_float(text: str) -> float:
+    """Parse a number with a point or an exponent.
+
+    Raises ValueError if it is beyond a float's range, and InexactNumber unless the float keeps its digits.
+    """
     number = _parse_float(text)
-    digits = len(text.lower().partition("e")[0].replace(".", "").strip("-0"))
+    if len(text) <= _KEPT_DIGITS:
+        return number
 
     # Libraries disagree about the last of a float's 17 digits. That matters only where it may be a cent.
+    digits = len(text.lower().partition("e")[0].replace(".", "").strip("-0"))
     if digits <= _FLOAT_DIGITS and abs(number) < _FINE_FLOATS_MAX:
         return number
 
@@ -155,7 +162,7 @@ _DECODER = json.JSONDecoder(
 )
 _EXACT_DECODER = json.JSONDecoder(
     parse_constant=_reject_constant,
-    parse_float=_parse_exact_float,
+    parse_float=parse_exact_float,
     object_pairs_hook=_object_without_duplicates,
 )
 
@@ -195,12 +202,13 @@ def plain(value: Any, levels: int = _LEVELS_MAX) -> Any:
 
 def stored(value: Any) -> Any:
     """Undo `plain`. Raise BadInput for a tagged object whose content does not fit its tag."""
+    # As in `plain`, the comprehensions save a call for each simple item.
     if isinstance(value, list):
-        return [stored(item) for item in value]
+        return [item if type(item) in _JSON_SCALARS else stored(item) for item in value]
     if not isinstance(value, dict):
         return value
     if not looks_tagged(value):
-        return {key: stored(item) for key, item in value.items()}
+        return {key: item if type(item) in _JSON_SCALARS else stored(item) for key, item in value.items()}
 
     tag, content = next(iter(value.items()))
     try:

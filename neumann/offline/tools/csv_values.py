@@ -8,6 +8,7 @@ number must use a point, and no thousands separators.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import Any
 
 from neumann.errors import BadInput
@@ -15,8 +16,8 @@ from neumann.format import values
 
 _EXPONENT = r"([eE][-+]\d{1,9})?"
 """An exponent needs its sign: 1e5 is text, because it may be an id."""
-_NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?" + _EXPONENT)
-"""A number without leading zeros: 01234 is text."""
+_NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?" + _EXPONENT, re.ASCII)
+"""A number without leading zeros: 01234 is text. An integer matches only the first group."""
 _STORABLE_INTEGERS = range(-(2**63), 2**64)
 _NUMBER_CHARS_MAX = 400
 """The largest float has 309 digits before its point."""
@@ -49,10 +50,12 @@ def parse_cell(cell: str, decimal: str | None) -> Any:
         return values.plain(float(cell))
 
     written = normalize_number(cell, decimal) if len(cell) <= _NUMBER_CHARS_MAX else ""
-    if _NUMBER.fullmatch(written):
-        number = _parse_json(written)
-        if isinstance(number, float) or number in _STORABLE_INTEGERS:
-            return number
+    if match := _NUMBER.fullmatch(written):
+        if match.lastindex != 1:
+            with suppress(ValueError, values.InexactNumber):
+                return values.parse_exact_float(written)
+        elif (integer := int(written)) in _STORABLE_INTEGERS:
+            return integer
     raise BadInput("this is text")
 
 

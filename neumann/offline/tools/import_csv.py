@@ -10,8 +10,7 @@ CSV has no types, so the rows are read in two steps, once the header is found (c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 from typing import TextIO
 
 from neumann.errors import BadInput
@@ -22,6 +21,7 @@ from neumann.offline.tools.csv_values import parse_cell
 from neumann.offline.tools.import_records import (
     EXPIRES_COLUMN,
     Notify,
+    Passes,
     Reading,
     Record,
     check_decoded,
@@ -30,8 +30,8 @@ from neumann.offline.tools.import_records import (
 )
 
 
-def csv_records(text: TextIO, reading: Reading, notify: Notify) -> Callable[[], Iterator[Record]]:
-    """Decide and report the column types, and return a function that reads the records from the start.
+def csv_records(text: TextIO, reading: Reading, notify: Notify) -> Passes:
+    """Decide and report the column types, and return the records.
 
     Raises BadInput if the file has a syntax error, is ambiguous, or does not fit the options.
     """
@@ -40,7 +40,10 @@ def csv_records(text: TextIO, reading: Reading, notify: Notify) -> Callable[[], 
         raise BadInput(f"--text: there is no column {', '.join(sorted(unknown))}")
 
     columns = infer_columns(text, header, reading, notify)
-    return partial(_read_records, text, header, reading, columns)
+    as_text = columns._replace(text=columns.fields)
+    return Passes(
+        _read_records(text, header, reading, as_text), _read_records(text, header, reading, columns)
+    )
 
 
 def _read_records(text: TextIO, header: Header, reading: Reading, columns: Columns) -> Iterator[Record]:

@@ -64,6 +64,16 @@ class Record(NamedTuple):
     error: str = ""
 
 
+class Passes(NamedTuple):
+    """Two iterators over the same rows. They share the file, so the first must end before the second.
+
+    The values of `to_check` serve only to compare rows, so its CSV cells are all text.
+    """
+
+    to_check: Iterator[Record]
+    to_write: Iterator[Record]
+
+
 class Notice(NamedTuple):
     """A message to the user about one line of the file.
 
@@ -113,7 +123,7 @@ def lines_of(text: TextIO) -> Iterator[str]:
 
 def check_decoded(text: str) -> None:
     """Raise BadInput if the text has bytes that could not be decoded."""
-    if _UNDECODED.search(text):
+    if not text.isascii() and _UNDECODED.search(text):
         shown = _UNDECODED.sub("?", text.strip()[:60])
         raise BadInput(f"{shown} is not UTF-8", remedy="--encoding names the encoding, such as cp1252")
 

@@ -185,6 +185,11 @@ def test_prices_are_numbers(cells):
     assert imported(content) == {cell: float(cell) for cell in cells}
 
 
+@pytest.mark.parametrize("cell", ["1\u0662", "1e+999", str(2**64), "1.000000000000000001"])
+def test_a_cell_that_no_number_holds_is_text(cell):
+    assert imported(f"key,value\na,{cell}\n") == {"a": cell}
+
+
 def test_coordinates_are_numbers():
     """Bug: they were refused like versions if their lengths differed and one ended in a zero."""
     content = "key,value\nberlin,13.405\nnew york,-74.0060\nrome,12.496366\n"
