@@ -29,7 +29,7 @@ LAST_PAGE = event("page", table="t", rows=[ROW | {"key": "b"}], is_last=True)
 def export(admin, tmp_path):
     """`export((status, text), ...)` exports the table t from a server that sends these responses in turn."""
 
-    def run(*responses):
+    def run(*responses, is_chunked=False):
         remaining = iter(responses)
 
         class Handler(BaseHTTPRequestHandler):
@@ -38,6 +38,9 @@ def export(admin, tmp_path):
                 status, text = next(remaining)
                 self.send_response(status)
                 self.send_header("Content-Type", "text/event-stream" if status == 200 else "application/json")
+                if is_chunked:  # The last chunk is missing, as when a proxy drops the connection.
+                    self.send_header("Transfer-Encoding", "chunked")
+                    text = f"{len(text):x}\r\n{text}\r\n"
                 self.end_headers()
                 self.wfile.write(text.encode())
 
@@ -76,6 +79,14 @@ def test_an_export_waits_for_a_leader(export, tmp_path):
 def test_a_stream_that_ends_early_fails_the_export(export, tmp_path, stream, error):
     assert export((200, stream)).code == error.exit_code
     assert not list(tmp_path.iterdir())
+
+
+def test_a_broken_connection_names_the_remedy_for_a_slow_pipe(export):
+    """Bug: the advice was only to try again, and a proxy then disconnected the same slow reader again."""
+    ended = export((200, NO_EXPIRIES + FIRST_PAGE), is_chunked=True)
+
+    assert ended.code == Unavailable.exit_code
+    assert "--output" in ended.err
 
 
 @pytest.mark.parametrize(
