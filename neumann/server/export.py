@@ -21,6 +21,7 @@ from aiohttp import web
 from neumann.errors import NeumannError
 from neumann.node.admin.inputs import Array, Inputs, Text
 from neumann.node.node import Node
+from neumann.node.reads.queries import ScanPage
 from neumann.server.events import STREAM_HEADERS, error_event, until_client_leaves
 from neumann.server.kv import listed_rows
 from neumann.server.request import Request
@@ -55,14 +56,19 @@ class ExportRoutes:
             with until_client_leaves(request):
                 await request.begin(response)
                 try:
-                    async for table, (rows, cursor) in pages:
-                        page: ExportPage = {"table": table, "rows": listed_rows(rows), "is_last": not cursor}
-                        await _write(response, f"event: page\ndata: {json.dumps(page)}\n\n")
+                    async for table, page in pages:
+                        await _write(response, _page_event(table, page))
                 except NeumannError as error:
-                    await _write(response, error_event(error))
+                    await _write(response, error_event(error).encode(errors="backslashreplace"))
             return response
 
 
-async def _write(response: web.StreamResponse, text: str) -> None:
+def _page_event(table: str, page: ScanPage) -> bytes:
+    """Encode a page. Its decoded values are far larger, and must not stay in memory while a reader stalls."""
+    data: ExportPage = {"table": table, "rows": listed_rows(page.rows), "is_last": not page.cursor}
+    return f"event: page\ndata: {json.dumps(data)}\n\n".encode()
+
+
+async def _write(response: web.StreamResponse, event: bytes) -> None:
     async with asyncio.timeout(_WRITE_S):
-        await response.write(text.encode(errors="backslashreplace"))
+        await response.write(event)
