@@ -210,7 +210,7 @@ def test_a_client_does_not_follow_a_restore(disposable_cluster: Cluster, tmp_pat
         first.stop()
         must(["mv", first.data, tmp_path])
         must(["mkdir", first.data])
-        first.must_admin("init-cluster", "--bootstrap", "--yes")
+        first.must_admin("init-cluster", "--bootstrap", "--allow-empty")
         first.start("--bootstrap")
         cluster.wait_serving()
         with pytest.raises(WrongHistory) as refused:
