@@ -7,14 +7,19 @@ it:
 
     NO_LOG    no log, which gives the fixed cost of each operation
     RECORDED  a short log, written by real clients
-    LIMITED   the longest log that `backup_log_bytes = 32 MiB` allows
     LONGEST   the longest log that the default settings allow
-    GROWN     a later backup, taken after the writes of LONGEST
+    GROWN     a later backup, taken after several times the writes of LONGEST
 
-The peers are Litestream, which restores as many visits into SQLite, and the release that --against names.
+In a further repository, the shop has really run until its node began a backup, and has crashed then
+(harness/shop_crash.py).
+
+The peers are the release that --against names, and Litestream. Litestream takes a snapshot only once a day,
+so its worst case does not shrink with our log. It restores `_LITESTREAM_VISITS`, and for the figures named
+`same_writes` only the visits of the longest log.
 
 Figures, besides the ratios in `_MEANINGS`:
     LOG_restore_s                 from the start of an application with an empty disk until its first get
+    crashed_restore_s             the same after the real crash, which has left `crashed_log_mb` of log
     longest_replay_us_per_write   the CPU time to replay one write
     LOG_diff_*                    the cost of finding five mistaken updates at the end of that log, on S3
     writers_us_per_write          the CPU time for each write of `history`, which lists the writers
@@ -27,14 +32,23 @@ from __future__ import annotations
 
 import os
 import shutil
+from collections.abc import Mapping
 from pathlib import Path
 
-from bench.harness import shop_costs, shop_deployment, shop_node, shop_repositories, shop_sqlite, usage
+from bench.harness import (
+    shop_costs,
+    shop_crash,
+    shop_deployment,
+    shop_node,
+    shop_repositories,
+    shop_sqlite,
+    usage,
+)
 from bench.harness.baseline import install
 from bench.harness.grown_store import TIMEOUT_S, copy_repository
 from bench.harness.load import Missing
 from bench.harness.measured import Measured, Round, print_round, progress
-from bench.harness.shop_repositories import GROWN, LIMITED, LONGEST, MISTAKES, NO_LOG, RECORDED, Shop
+from bench.harness.shop_repositories import GROWN, LONGEST, MISTAKES, NO_LOG, RECORDED, Shop
 from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.config import BackupConfig
 from tests.support import bucket as buckets
@@ -48,10 +62,16 @@ _RECORDED_VISITS = 2000
 _QUICK_DIVISOR = 30
 """With --quick, the store and `backup_log_bytes` are this many times smaller."""
 _QUICK_VISITS = 300
+_QUICK_SETTINGS = {"backup_log_bytes": 2**20, "archive_timeout": 1}
+"""With --quick, the shop that crashes gets these settings, so that it takes a backup soon."""
+_LITESTREAM_VISITS = 32_000
+"""Almost an hour of the shop's writes."""
+_CRASHED = "crashed"
 _MEANINGS = {
     "planned_ratio": "the worst recovery time, downtime of a planned deployment",
     "against_ratio": "as fast as the earlier release, restore of the longest log",
-    "limited_litestream_ratio": "as fast as Litestream, restore of the longest log with a limit of 32 MiB",
+    "crashed_litestream_ratio": "as fast as Litestream, start after a crash just before a backup",
+    "same_writes_litestream_ratio": "as fast as Litestream with no more writes than the longest log has",
     "litestream_ratio": "as fast as Litestream, restore of the longest log with default settings",
     "writers_ratio": "the CPU time of `history TABLE` for each write, list of writers",
 }
@@ -91,9 +111,15 @@ def measure(stage: Stage) -> Measured:
     )
     longest = shop.logs[LONGEST]
     visits = longest.writes // WRITES_PER_VISIT
-    has_litestream = THEIRS in stage.sides and not stage.large
-    replica = _litestream_replica(root, rows, visits) if has_litestream else None
-    sizes = shop.sizes | {"longest_log_writes": longest.writes}
+    shop_crash.prepare(root / NO_LOG, root / _CRASHED, rows, _QUICK_SETTINGS if stage.quick else {})
+    replicas = {}
+    if THEIRS in stage.sides and not stage.large:
+        visits_of = {"litestream": _LITESTREAM_VISITS // divisor, "same_writes_litestream": visits}
+        replicas = _litestream_replicas(root, rows, visits_of)
+    sizes = shop.sizes | {
+        "longest_log_writes": longest.writes,
+        "crashed_log_mb": shop_crash.log_bytes(root / NO_LOG, root / _CRASHED) / 1e6,
+    }
     rounds: list[Round] = [{OURS: sizes | shop_costs.figures(shop)}]
     if stage.prepare:
         return Measured.of_ratios("busy_store", _MEANINGS, rounds, stage.against or "")
@@ -104,7 +130,8 @@ def measure(stage: Stage) -> Measured:
         releases.append((THEIRS, install(stage.root, stage.against).directory))
 
     # Time a planned deployment once, and the restores in each round. The releases take turns going first.
-    deployment = shop_deployment.measure(root / GROWN, scratch, rows, visits)
+    grown_visits = (len(shop.tables) - 1) * shop.logs[RECORDED].writes // WRITES_PER_VISIT
+    deployment = shop_deployment.measure(root / GROWN, scratch, rows, grown_visits)
     rounds.append({OURS: deployment})
     print_round("busy_store", 1, 1, rounds[-1])
     for number in range(1, stage.rounds + 1):
@@ -114,8 +141,8 @@ def measure(stage: Stage) -> Measured:
         figures["planned_ratio"] = deployment["planned_downtime_s"] / figures["longest_restore_s"]
         if THEIRS in sides:
             figures["against_ratio"] = sides[THEIRS]["longest_restore_s"] / figures["longest_restore_s"]
-        if replica is not None:
-            figures |= _compare_with_litestream(shop_sqlite.restore(replica, scratch, visits), figures)
+        if replicas:
+            figures |= _compare_with_litestream(root, replicas, scratch, figures)
         rounds.append(sides)
         print_round("busy_store", number, stage.rounds, rounds[-1])
 
@@ -126,24 +153,30 @@ def measure(stage: Stage) -> Measured:
     return Measured.of_ratios("busy_store", _MEANINGS, rounds, stage.against or "")
 
 
-def _litestream_replica(root: Path, rows: int, visits: int) -> Path | None:
-    """Return Litestream's replica of the shop after that many visits, or None if it is not installed."""
+def _litestream_replicas(root: Path, rows: int, visits_of: dict[str, int]) -> dict[str, int]:
+    """Create a replica of the shop for each name, after that many visits. Return those that exist."""
     try:
-        shop_sqlite.prepare(root / "litestream", rows, visits)
+        for name, visits in visits_of.items():
+            shop_sqlite.prepare(root / name, rows, visits)
     except Missing as error:
         progress(f"busy_store: without Litestream: {error}")
-        return None
-    return root / "litestream"
+        return {}
+    return visits_of
 
 
-def _compare_with_litestream(litestream: usage.Usage, ours: dict[str, float]) -> dict[str, float]:
-    """Return the figures of Litestream's restore, and its time over that of our restores."""
-    return {
-        "litestream_restore_s": litestream.wall_s,
-        "litestream_peak_mib": litestream.peak_mib,
-        "litestream_ratio": litestream.wall_s / ours["longest_restore_s"],
-        "limited_litestream_ratio": litestream.wall_s / ours["limited_restore_s"],
-    }
+def _compare_with_litestream(
+    root: Path, visits_of: dict[str, int], scratch: Path, ours: dict[str, float]
+) -> dict[str, float]:
+    """Restore each of Litestream's replicas. Return its figures, and its times over those of our restores."""
+    figures: dict[str, float] = {}
+    for name, visits in visits_of.items():
+        used = shop_sqlite.restore(root / name, scratch, visits)
+        figures |= {
+            f"{name}_restore_s": used.wall_s,
+            f"{name}_peak_mib": used.peak_mib,
+            f"{name}_ratio": used.wall_s / ours["longest_restore_s"],
+        }
+    return figures | {"crashed_litestream_ratio": figures["litestream_restore_s"] / ours["crashed_restore_s"]}
 
 
 def _time_restores(
@@ -151,12 +184,15 @@ def _time_restores(
 ) -> dict[str, dict[str, float]]:
     """Time one round of restores, and return the figures by side.
 
-    This checkout (`ROOT`) restores NO_LOG and LIMITED. Then each of the `releases`, which are pairs of a side
-    and a directory, restores the longest log.
+    This checkout (`ROOT`) restores NO_LOG and the crashed shop. Then each of the `releases`, which are pairs
+    of a side and a directory, restores the longest log.
     """
-    no_log = _time_restore(shop, NO_LOG, ROOT, scratch)
-    limited = _time_restore(shop, LIMITED, ROOT, scratch)
-    longest = {side: _time_restore(shop, LONGEST, release, scratch) for side, release in releases}
+    no_log = _time_restore(shop.root / NO_LOG, shop.logs[NO_LOG].revisions, ROOT, scratch)
+    crashed = _time_restore(shop.root / _CRASHED, {}, ROOT, scratch)
+    longest = {
+        side: _time_restore(shop.root / LONGEST, shop.logs[LONGEST].revisions, release, scratch)
+        for side, release in releases
+    }
 
     sides = {
         side: {"longest_restore_s": used.wall_s, "longest_restore_cpu_s": used.cpu_s}
@@ -167,14 +203,17 @@ def _time_restores(
         "longest_restore_peak_mib": longest[OURS].peak_mib,
         "longest_replay_us_per_write": replay_cpu_s / shop.logs[LONGEST].writes * 1e6,
         "no_log_restore_s": no_log.wall_s,
-        "limited_restore_s": limited.wall_s,
+        "crashed_restore_s": crashed.wall_s,
     }
     return sides
 
 
-def _time_restore(shop: Shop, log_name: str, release: Path, scratch: Path) -> usage.Usage:
-    """Measure an application without a data directory, from its start until its first get has returned."""
-    copy_repository(shop.root / log_name, scratch / "repo")
+def _time_restore(repo: Path, revisions: Mapping[str, int], release: Path, scratch: Path) -> usage.Usage:
+    """Measure an application without a data directory, from its start until its first get has returned.
+
+    Afterwards, the orders with the keys in `revisions` must have those revisions.
+    """
+    copy_repository(repo, scratch / "repo")
     for table in scratch.rglob("*.table"):
         table.read_bytes()  # These are only linked, so the first restore alone would find them uncached.
     os.sync()
@@ -184,7 +223,7 @@ def _time_restore(shop: Shop, log_name: str, release: Path, scratch: Path) -> us
         repo=str(scratch / "repo"),
         timeout_s=TIMEOUT_S,
         table=ORDERS,
-        revisions=shop.logs[log_name].revisions,
+        revisions=revisions,
     )
     used = usage.of_script(script, release)
     shutil.rmtree(scratch)

@@ -1,7 +1,7 @@
 """What the shop's backups cost on S3, projected from the table files that a real node had.
 
 The benchmark `busy_store` reports these figures, for a shop that makes WRITES_PER_S all day. The projection
-assumes that the store keeps the mean size that it had during the longest log. Backups that are a day apart
+assumes that the store keeps the mean size that it had while it was observed. Backups that are a day apart
 share no file. Requests are left to `s3_requests`.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from statistics import mean
 
-from bench.harness.shop_repositories import LIMITED, LONGEST, RECORDED, Shop
+from bench.harness.shop_repositories import LONGEST, RECORDED, Shop
 from neumann.config import BackupConfig
 
 WRITES_PER_S = 100
@@ -19,13 +19,8 @@ _STORED_GB_DOLLARS, _DOWNLOADED_GB_DOLLARS = 0.023, 0.09
 
 
 def figures(shop: Shop) -> dict[str, float]:
-    """Return the costs with default settings, and with a `backup_log_bytes` of 32 MiB."""
-    return {f"{log}_{name}": value for log in (LONGEST, LIMITED) for name, value in _costs(shop, log).items()}
-
-
-def _costs(shop: Shop, name: str) -> dict[str, float]:
-    """Return the costs if a backup is taken whenever the log has the length of the one called `name`."""
-    log = shop.logs[name]
+    """Return the costs with default settings, which take a backup after each longest log."""
+    log = shop.logs[LONGEST]
     defaults = BackupConfig()
     backups_per_day = WRITES_PER_S * _DAY_S / log.writes
     backup_gb = mean(sum(files.values()) for files in shop.tables) / 1e9
@@ -48,7 +43,7 @@ def _costs(shop: Shop, name: str) -> dict[str, float]:
         stored_gb = log_gb + days * backups_per_day * upload_gb + older_backups * backup_gb
         costs[f"keep_{days}_stored_gb"] = stored_gb
         costs[f"keep_{days}_stored_dollars"] = stored_gb * _STORED_GB_DOLLARS
-    return costs
+    return {f"{LONGEST}_{name}": value for name, value in costs.items()}
 
 
 def _new_bytes(earlier: dict[str, int], later: dict[str, int]) -> int:

@@ -72,12 +72,15 @@ async def _run_old_instance(data: Path, repo: Path, rows: int, first_visit: int)
 
 async def _back_up(db: neumann.Store, data: Path) -> float:
     """Wait until the instance has verified the backup that follows its restore. Then time the command."""
+    await wait_for_verified_backup(db)
+    command = [str(BIN / "neumann-admin"), "backup", "--quiet", "--data-dir", str(data)]
+    return (await asyncio.to_thread(usage.of_command, command)).wall_s
+
+
+async def wait_for_verified_backup(db: neumann.Store) -> None:
     async with asyncio.timeout(TIMEOUT_S):
         while not await _has_verified_backup(db):
             await asyncio.sleep(_POLL_S)
-
-    command = [str(BIN / "neumann-admin"), "backup", "--quiet", "--data-dir", str(data)]
-    return (await asyncio.to_thread(usage.of_command, command)).wall_s
 
 
 async def _has_verified_backup(db: neumann.Store) -> bool:

@@ -20,20 +20,14 @@ _BACKUP_TIMEOUT_S = 900.0
 _POLL_S = 10.0
 
 
-def run(directory: str, repository: str, archive_timeout: float, wait_for_backup: bool) -> dict[str, float]:
+def run(directory: str, repository: str, wait_for_backup: bool) -> dict[str, float]:
     """Time an open, one write and a close.
 
     A `close` that runs out of time is a result too, and is counted in `failed_closes`. The figures that end
     in `_at_s` are readings of `time.monotonic`, which all processes share.
     """
     started_s = time.monotonic()
-    db = neumann.sync.open(
-        directory,
-        protect=repository,
-        restore_if_missing=True,
-        keep_full_days=KEEP_DAYS,
-        archive_timeout=archive_timeout,
-    )
+    db = neumann.sync.open(directory, protect=repository, restore_if_missing=True, keep_full_days=KEEP_DAYS)
     opened_s = time.monotonic()
 
     if wait_for_backup:
@@ -79,6 +73,5 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("directory")
     parser.add_argument("repository")
-    parser.add_argument("--archive-timeout", type=float, default=60.0)
     parser.add_argument("--wait-for-backup", action="store_true", help="write only after the first backup")
     print(json.dumps(run(**vars(parser.parse_args()))))

@@ -37,7 +37,6 @@ SERVERS = {
 }
 JOB_SECTION = "A job in a container"
 FRESH_REPOSITORY_SECTION = "Start a fresh repository"
-DOWNTIME_SECTION = "Shorten the downtime"
 
 PATH = f"PATH={BIN}:/usr/bin:/bin"
 
@@ -55,7 +54,6 @@ def test_every_section_has_a_test():
         *SERVERS,
         JOB_SECTION,
         FRESH_REPOSITORY_SECTION,
-        DOWNTIME_SECTION,
         "Testing with pytest",
         in_test_projects,
     }
@@ -116,7 +114,7 @@ def test_a_planned_deployment_leaves_no_write_to_replay(language, tmp_path):
     assert failed.code == 0, "a failed backup must not block the stop"
 
     # The page's program restores the counter, and adds its own run.
-    runs = must([*here, f"BACKUPS={repository}", *install(DOWNTIME_SECTION, tmp_path).split()])
+    runs = must([*here, f"BACKUPS={repository}", *install(JOB_SECTION, tmp_path).split()])
     assert int(runs) == 2
 
 
