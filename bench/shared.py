@@ -1,4 +1,4 @@
-"""Single calls to a shared store from 1 and 4 worker processes, beside sqlite3, diskcache and Valkey.
+"""Single calls to a shared store from 1, 4 and 16 processes, beside sqlite3, diskcache and Valkey.
 
 A *shared* store is one that several processes on a machine open together. Each *side* is a store of 20,000
 orders that syncs every write: neumann through its `sync` or its `async` interface, or one of the three peers.
@@ -36,6 +36,8 @@ _ROWS = 20_000
 _ROWS_QUICK = 2000
 _BATCH_ROWS = 1000
 _WORKERS = (1, 4)
+_MANY_WRITERS = 16
+"""Only `put` also runs with this many workers, whose writes share the syncs of a neumann store."""
 _OWNERS = {SYNC: OURS, ASYNC: OURS, SQLITE: THEIRS, DISKCACHE: THEIRS, VALKEY: THEIRS}
 """Whether the figures of each side are reported as neumann's, or as a peer's."""
 _WORKLOADS = {
@@ -73,10 +75,11 @@ def measure(stage: Stage) -> Measured:
 
     `stage` has the options of the run. Figures are grouped by side: OURS is neumann, THEIRS the peer.
     """
+    runs = [*itertools.product(_WORKLOADS, _WORKERS), ("put", _MANY_WRITERS)]
     rounds: list[dict[str, dict[str, float]]] = [{} for _ in range(stage.rounds)]
     with ExitStack() as running:
         workers = _start_sides(stage, running)
-        for workload, count in itertools.product(_WORKLOADS, _WORKERS):
+        for workload, count in runs:
             sides = {side: workers[side][:count] for side in _WORKLOADS[workload] if side in workers}
             for group in sides.values():
                 _rate(group, workload, stage.warmup_s / 2)  # only to warm up
@@ -87,8 +90,9 @@ def measure(stage: Stage) -> Measured:
 
     meanings = {
         f"{workload}_{count}_{label}_ratio": f"against {peer}, {ours} {workload}, workers: {count}"
-        for count in _WORKERS
+        for count in (*_WORKERS, _MANY_WRITERS)
         for workload, label, ours, peer in _RATIOS
+        if (workload, count) in runs
     }
 
     # Add the figures of `shared_calls` to the same rounds.
@@ -128,7 +132,7 @@ def _start_sides(stage: Stage, running: ExitStack) -> dict[str, list[Worker]]:
                 store.put_all({orders.key(n): orders.order(n) for n in range(first, first + _BATCH_ROWS)})
             workers[side] = [
                 running.enter_context(closing(Worker(side, directory, rows, seed)))
-                for seed in range(1, max(_WORKERS) + 1)
+                for seed in range(1, _MANY_WRITERS + 1)
             ]
             for worker in workers[side]:
                 worker.result()  # The first result only reports that the worker is ready.

@@ -87,6 +87,11 @@ _COLD_WORKLOADS = {
     "get_cold": _Workload(
         "get of a row that is only in a table file", lambda app, rng: app.get(rng.choice(_COLD_KEYS))
     ),
+    "get_many_uncached": _Workload(
+        "get_many of 10,000 rows that are only in table files",
+        lambda app, rng: app.get_many(rng.sample(_COLD_KEYS, 10_000)),
+        has_floor=False,
+    ),
 }
 
 

@@ -3,9 +3,9 @@
 The benchmark `shared_calls` times each method of `NeumannApplication` against its namesake in
 `SqliteApplication`. They are what a web application does: typed and bulk reads, transactions, a rate-limit
 counter and a job queue. Both sides sync every write. The base classes in shared_stores.py open the stores,
-and provide `get` and `put`.
+and provide `get`, `get_many` and `put`.
 
-The two `Cold` classes serve the workload in which a read misses the caches.
+The two `Cold` classes serve the workloads in which a read misses the caches.
 """
 
 from __future__ import annotations
@@ -67,9 +67,6 @@ class NeumannApplication(Neumann):
         """Read one row as an `Invoice`."""
         return self._invoices.get(key)
 
-    def get_many(self, keys: Sequence[str]) -> list[Any]:
-        return self._db.get_many(TABLE, keys)
-
     def count(self) -> object:
         return self._db.query(_COUNT).rows
 
@@ -125,11 +122,6 @@ class SqliteApplication(Sqlite):
 
     def get_typed(self, key: str) -> object:
         return Invoice(**self.get(key))
-
-    def get_many(self, keys: Sequence[str]) -> list[Any]:
-        placeholders = ",".join("?" * len(keys))
-        texts = dict(self._db.execute(f"SELECT * FROM {TABLE} WHERE key IN ({placeholders})", keys))
-        return [json.loads(texts[key]) for key in keys]
 
     def count(self) -> object:
         return self._db.execute(_COUNT).fetchall()

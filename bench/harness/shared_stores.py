@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -60,6 +60,9 @@ class Neumann:
         row = self._db.get(TABLE, key)
         return row and row.value
 
+    def get_many(self, keys: Sequence[str]) -> list[Any]:
+        return self._db.get_many(TABLE, keys)
+
     def put(self, key: str, value: Order) -> None:
         self._db.put(TABLE, key, value)
 
@@ -101,6 +104,11 @@ class Sqlite:
 
     def get(self, key: str) -> Any:
         return json.loads(self._db.execute("SELECT value FROM orders WHERE key = ?", (key,)).fetchone()[0])
+
+    def get_many(self, keys: Sequence[str]) -> list[Any]:
+        placeholders = ",".join("?" * len(keys))
+        texts = dict(self._db.execute(f"SELECT * FROM {TABLE} WHERE key IN ({placeholders})", keys))
+        return [json.loads(texts[key]) for key in keys]
 
     def put(self, key: str, value: Order) -> None:
         self._db.execute(self._PUT, (key, _to_json(value)))
