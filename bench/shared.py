@@ -80,6 +80,8 @@ def measure(stage: Stage) -> Measured:
     with ExitStack() as running:
         workers = _start_sides(stage, running)
         for workload, count in runs:
+            if count == _MANY_WRITERS:
+                _add_writers(stage, workers, running)
             sides = {side: workers[side][:count] for side in _WORKLOADS[workload] if side in workers}
             for group in sides.values():
                 _rate(group, workload, stage.warmup_s / 2)  # only to warm up
@@ -132,11 +134,22 @@ def _start_sides(stage: Stage, running: ExitStack) -> dict[str, list[Worker]]:
                 store.put_all({orders.key(n): orders.order(n) for n in range(first, first + _BATCH_ROWS)})
             workers[side] = [
                 running.enter_context(closing(Worker(side, directory, rows, seed)))
-                for seed in range(1, _MANY_WRITERS + 1)
+                for seed in range(1, max(_WORKERS) + 1)
             ]
             for worker in workers[side]:
                 worker.result()  # The first result only reports that the worker is ready.
     return workers
+
+
+def _add_writers(stage: Stage, workers: dict[str, list[Worker]], running: ExitStack) -> None:
+    """Start further workers for the last run. Earlier, even idle ones could have slowed down the others."""
+    rows = _ROWS_QUICK if stage.quick else _ROWS
+    for side in workers.keys() & _WORKLOADS["put"]:
+        directory = stage.root / "shared" / side
+        for seed in range(len(workers[side]) + 1, _MANY_WRITERS + 1):
+            worker = running.enter_context(closing(Worker(side, directory, rows, seed, only_writes=True)))
+            worker.result()  # It is ready.
+            workers[side].append(worker)
 
 
 def _start_valkey(directory: Path, running: ExitStack) -> None:

@@ -46,13 +46,16 @@ _KEYS_DRAWN = 100_003
 
 
 class Worker:
-    """The parent's handle on a worker process. The store in `directory` must already have its `rows`."""
+    """The parent's handle on a worker process. The store in `directory` must already have its `rows`.
 
-    def __init__(self, side: str, directory: Path, rows: int, seed: int) -> None:
+    A sync worker that `only_writes` does not read all rows first.
+    """
+
+    def __init__(self, side: str, directory: Path, rows: int, seed: int, only_writes: bool = False) -> None:
         context = multiprocessing.get_context("spawn")
         self._side = side
         self._parent, child = context.Pipe()
-        self._process = context.Process(target=_main, args=(child, side, directory, rows, seed))
+        self._process = context.Process(target=_main, args=(child, side, directory, rows, seed, only_writes))
         self._process.start()
         child.close()
 
@@ -72,7 +75,7 @@ class Worker:
         self._process.kill()
 
 
-def _main(parent: Connection, side: str, directory: Path, rows: int, seed: int) -> None:
+def _main(parent: Connection, side: str, directory: Path, rows: int, seed: int, only_writes: bool) -> None:
     """Check the store, and serve the parent's requests. This is the body of the worker process."""
     keys = [orders.key(number) for number in range(rows)]
     if side == ASYNC:
@@ -80,7 +83,8 @@ def _main(parent: Connection, side: str, directory: Path, rows: int, seed: int) 
         return
 
     with closing(STORES[side](directory)) as store:
-        assert [store.get(key)["id"] for key in keys] == list(range(rows))
+        if not only_writes:
+            assert [store.get(key)["id"] for key in keys] == list(range(rows))
         if side != DISKCACHE:  # It has no range scan.
             assert [key for key, _ in store.scan("", _SCAN_ROWS)] == sorted(keys)[:_SCAN_ROWS]
 
