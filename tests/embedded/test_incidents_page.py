@@ -18,6 +18,7 @@ import pytest
 import neumann.sync
 from neumann.errors import NeumannError, RefusedByState, Unavailable, WrongHistory
 from tests.embedded.driving import hide_command_line, run_program
+from tests.support.overlap import frozen_with_unsent_writes
 from tests.support.pages import DOCS, blocks
 
 pytestmark = pytest.mark.integration
@@ -117,10 +118,13 @@ def corrupt_end_of_log() -> Outcome:
 
 
 def overlap() -> Outcome:
-    with suppress(Unavailable), application() as older, application("second") as newer:
+    with (
+        suppress(Unavailable),
+        application() as older,
+        frozen_with_unsent_writes("data", "backups", lambda: older.put("t", "discarded", 4)),
+        application("second") as newer,
+    ):
         newer.put("t", "kept", 3)
-        newer.wait_protected()
-        older.put("t", "discarded", 4)
     lose_disk()
 
     with pytest.raises(WrongHistory) as conflict:

@@ -40,6 +40,7 @@ from neumann.node.lifecycle.leftover import compare, is_of_another_cluster, set_
 from neumann.runtime import file_env
 from tests.embedded.driving import DAY_S, SHIFTED_CLOCK, keys
 from tests.support.apps import cluster_settings, node_pid
+from tests.support.overlap import frozen
 from tests.support.polling import wait_until
 from tests.support.repositories import created
 from tests.support.unprotected import open_unprotected
@@ -239,9 +240,10 @@ def test_a_script_that_only_reads_does_not_keep_an_outdated_directory():
 
 
 def test_a_stray_writer_beside_an_idle_store_replaces_nothing():
-    # Another instance writes while B runs. Not even a restart of B's node process replaces B.
+    # Another instance writes while B is frozen. Not even a restart of B's node process replaces B.
     with in_conflict("B") as db:
-        run_on("stray", "stray")
+        with frozen("B", "repo"):
+            run_on("stray", "stray")
         pid = node_pid("B")
         os.kill(pid, signal.SIGKILL)
         wait_until(lambda: node_pid("B") not in (0, pid), "the node process is restarted")

@@ -23,9 +23,9 @@ def test_an_empty_directory_is_restored_before_its_node_starts(backups_appear_la
     running = Instance.running
     check_repository = lifecycle.check_repository
 
-    def count_start(instance, config):
+    def count_start(instance, config, writer):
         started.append(instance)
-        return running(instance, config)
+        return running(instance, config, writer)
 
     def miss_backups_at_first(env, config, decision, **options):
         return check_repository(env, config, decision, **options) if started else decision

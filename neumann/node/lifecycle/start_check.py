@@ -22,7 +22,8 @@ from neumann.config import Config
 from neumann.env.interfaces import Env, IoThread
 from neumann.env.io_thread import RealIoThread
 from neumann.env.loggers import get_logger
-from neumann.errors import ArchiveGap, NeumannError, RefusedByState
+from neumann.env.place import Place, place_of
+from neumann.errors import ArchiveGap, NeumannError, RefusedByState, Unavailable
 from neumann.node.lifecycle import leftover
 from neumann.runtime import file_env
 
@@ -43,6 +44,9 @@ class Files(Protocol):
     def io_thread(self, name: str) -> IoThread:
         """Return a new thread for such work."""
 
+    def place(self, data_dir: str) -> Place:
+        """Return where this existing data directory is."""
+
 
 class RealFiles:
     """Implements `Files` with the real disk and real threads."""
@@ -53,11 +57,17 @@ class RealFiles:
     def io_thread(self, name: str) -> IoThread:
         return RealIoThread(name)
 
+    def place(self, data_dir: str) -> Place:
+        return place_of(data_dir)
 
-async def refuse_outdated(files: Files, config: Config) -> None:
-    """Raise unless the directory may start as it is. This is for a start that replaces nothing."""
+
+async def refuse_outdated(files: Files, config: Config) -> bool:
+    """Raise unless the directory may start as it is. This is for a start that replaces nothing.
+
+    Returns False if it starts although the repository could not be read.
+    """
     if not config.backup.protect or config.node.others:
-        return
+        return True
 
     is_strict = config.backup.restore_if_missing
     limit_s = leftover.COMPARE_S if is_strict else GLANCE_S
@@ -71,11 +81,12 @@ async def refuse_outdated(files: Files, config: Config) -> None:
             raise
         # The running node reports the outage or the conflict, with its remedy.
         log.warning("%s; it starts as it is", error.message)
-        return
+        return not isinstance(error, Unavailable)
 
     if verdict is not DirectoryVerdict.KEPT:
         is_embedded = bool(config.node_flags.socket_dir)  # A server never replaces its directory.
         raise leftover.outdated(config, verdict, may_be_replaced=is_embedded)
+    return True
 
 
 async def compare(files: Files, config: Config, env: Env, limit_s: float) -> DirectoryVerdict:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from neumann.config import Config
 from neumann.env import Env
 from neumann.format.message import SnapshotOffer
-from neumann.node.lifecycle.host import Host, failure_of
+from neumann.node.lifecycle.host import Host, SoleWriter, failure_of
 from neumann.node.lifecycle.installing import Installer
 from neumann.node.lifecycle.peer_watch import PeerWatch
 from neumann.node.lifecycle.rejoin import Rejoin
@@ -22,8 +22,10 @@ class LifeCycle:
     node's event loop.
     """
 
-    def __init__(self, config: Config, env: Env, *, bootstrap: bool) -> None:
-        self.host = host = Host(config, env, self)
+    def __init__(
+        self, config: Config, env: Env, *, bootstrap: bool, writer: SoleWriter | None = None
+    ) -> None:
+        self.host = host = Host(config, env, self, writer)
         state_check = StateCheck(host)
         self.starter = Starter(host, state_check, bootstrap=bootstrap)
         self.peer_watch = PeerWatch(host, self.starter, state_check)

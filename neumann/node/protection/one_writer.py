@@ -1,0 +1,426 @@
+"""Lets only one instance of a store without other members write to a repository.
+
+An embedded store (embedded/lifecycle.py) and a server (cli/server.py) both create a `Writer` before their
+node, and close it after the node has stopped. It reads and writes the writer record (writer_record.py), as
+writer_decision.py decides. docs/internals/recovery.md has the rules.
+
+The record only keeps instances apart. Timelines still decide what `latest` means.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from dataclasses import replace
+from functools import partial
+
+from neumann.backends.base import Backend
+from neumann.backup.archive import claim
+from neumann.backup.archive.log_keys import key_of
+from neumann.backup.data_directory.adopt import read_identity
+from neumann.backup.files.access import backends_of
+from neumann.config import BackupConfig, Config
+from neumann.env.loggers import get_logger
+from neumann.errors import ColdObject, Corrupt, InUse, NeumannError, Unavailable, WrongHistory
+from neumann.format import names
+from neumann.format.names import Paths
+from neumann.node.discovery.local_disk import look
+from neumann.node.lifecycle import start_check
+from neumann.node.lifecycle.leftover import COMPARE_S
+from neumann.node.lifecycle.start_check import GLANCE_S, Files
+from neumann.node.node import Node
+from neumann.node.protection import writer_record
+from neumann.node.protection.hedging import Calls
+from neumann.node.protection.writer_decision import POLL_S, SILENCE_S, State, decide, is_free, parting_record
+from neumann.node.protection.writer_record import Reading, Record
+
+log = get_logger(__name__)
+
+_ASKING_POLL_S = 0.5
+_PATIENCE_S = 3.0
+
+
+class Writer:
+    """Takes, keeps and releases the writer record for one process.
+
+    Its state changes only on the event loop. The methods that block run in I/O threads. `wait_s` is how long
+    a living holder gets to close the store.
+
+    Attributes:
+        backends: The connections to the repository, which the node shares.
+    """
+
+    def __init__(self, files: Files, config: Config, wait_s: float = math.inf) -> None:
+        self._files = files
+        self._config = config
+        self._wait_s = wait_s
+        self._paths = Paths(config.node.data_dir)
+        self._env = replace(files.file_env(), io_thread=files.io_thread)
+        self._calls = Calls(self._env)
+        self.backends = backends_of(self._env)
+
+        self._node: Node | None = None
+        self._settings = self._wanted_settings()
+        """The settings of the repository whose record counts, or None if none does."""
+        self._opened: tuple[BackupConfig, Backend] | None = None
+        self._state = State(Record(run=self._env.entropy.token(8).hex(), directory=self._paths.root))
+        self._is_restored = False
+
+        self._watch: asyncio.Future[None] | None = None
+        self._last_write: asyncio.Future[bool] | None = None
+        self._reported: Record | None = None
+        """The last holder that the log has named."""
+        self._read_s = self._tried_s = self._now_s()
+
+    def _now_s(self) -> float:
+        return self._env.clock.elapsed_ns() / 1e9
+
+    def _wanted_settings(self) -> BackupConfig | None:
+        """Return the current [backup] settings, if the store is protected and has no other members."""
+        config = self._node.config if self._node is not None else self._config
+        replica = self._node.replica if self._node is not None else None
+        has_members = config.node.others or (replica is not None and replica.raft.memberships.others)
+        return config.backup if config.backup.protect and not has_members else None
+
+    @property
+    def is_holder(self) -> bool:
+        return self._state.is_holder
+
+    @property
+    def follows_another(self) -> bool:
+        """Whether this instance has taken the record from another directory, which may have written."""
+        state = self._state
+        return state.is_holder and state.previous is not None and state.previous.lock != state.own.lock
+
+    @property
+    def _has_run(self) -> bool:
+        """Whether a node has started with a state to serve."""
+        return self._node is not None and self._node.host.on_disk.has_member_state
+
+    # --- the start -------------------------------------------------------------------------------
+
+    async def admit(self) -> None:
+        """Raise unless the directory may start as it is, and wait for the record.
+
+        The comparison comes first, so that a refused start disturbs no holder. It is repeated if another
+        instance may have written in the meantime.
+        """
+        began_s = self._now_s()
+        is_compared = await start_check.refuse_outdated(self._files, self._config)
+        if not is_compared and self._now_s() - began_s >= GLANCE_S:
+            return  # A silent repository must not delay the start twice.
+
+        await self.take()
+        if self.follows_another:
+            await start_check.refuse_outdated(self._files, self._config)
+
+    async def take(self, limit_s: float = GLANCE_S) -> None:
+        """Wait for the record, for a directory that is kept. Raises InUse if its holder stays.
+
+        If the repository fails, is silent for `limit_s` or is not this directory's, the store starts without
+        the record, and takes it when it can.
+        """
+        if self._settings is None:
+            return
+        try:
+            if await self._calls.run(self._is_startable, COMPARE_S):
+                await self._wait_for_turn(self._wait_s, limit_s, is_required=False)
+        except InUse:
+            raise
+        except NeumannError as error:
+            log.info("%s can't be checked for another instance: %s", self._settings.protect, error)
+
+    def _is_startable(self) -> bool:
+        """Return whether the directory has a store without other voters, and no node runs in it."""
+        on_disk = look(self._env.disk, self._paths, self._config.node.id)
+        is_alone = on_disk.has_member_state and not on_disk.other_voters
+        return is_alone and not self._files.place(self._paths.root).is_in_use
+
+    async def hold(self, wait_s: float | None = None) -> None:
+        """Wait for the record before an automatic restore or a first start, or raise.
+
+        The caller must have found a repository, because this creates a missing record.
+        """
+        if self._settings is not None and not self.is_holder:
+            await self._wait_for_turn(self._wait_s if wait_s is None else wait_s, COMPARE_S, is_required=True)
+
+    async def confirm_restore(self) -> None:
+        """Raise InUse if a restore has lost the record. Without conditional writes, two can take it."""
+        if self._settings is None:
+            return
+        await self._insist()
+        if (winner := self._state.winner) is not None:
+            raise self._in_use(winner)
+        self._is_restored = True
+
+    async def _wait_for_turn(self, wait_s: float, limit_s: float, *, is_required: bool) -> None:
+        """Ask the holder until it closes or stays silent. Only an answer after `wait_s` raises InUse."""
+        deadline_s = self._now_s() + wait_s
+        self._begin_as_newcomer()
+        refusal = None
+
+        while True:
+            try:
+                if is_required or refusal or self._state.question is not None:
+                    await self._insist()
+                elif not await self._step(limit_s):
+                    return
+            except NeumannError as error:
+                if refusal is not None and self._now_s() < deadline_s:
+                    await asyncio.sleep(POLL_S)
+                    continue
+                raise refusal or error from None  # An outage does not undo an answer.
+
+            if self.is_holder:
+                self._begin_watch()
+                return
+            if (winner := self._state.winner) is not None:
+                refusal = self._in_use(winner)
+                if self._now_s() >= deadline_s:
+                    raise refusal
+                self._state = self._state.as_newcomer()
+            await asyncio.sleep(_ASKING_POLL_S)
+
+    async def _insist(self) -> None:
+        """Take one step in a repository that has responded before, and outlast a short outage."""
+        deadline_s = self._now_s() + COMPARE_S
+        while True:
+            try:
+                await self._step(COMPARE_S, is_required=True)
+                return
+            except Unavailable:
+                if self._now_s() >= deadline_s:
+                    raise
+            await asyncio.sleep(_ASKING_POLL_S)
+
+    def _begin_as_newcomer(self) -> None:
+        place = self._files.place(self._paths.root)
+        own = self._state.own._replace(host=place.host, lock=place.lock)
+        self._state = State(own).as_newcomer()
+
+    def _in_use(self, holder: Record) -> InUse:
+        return InUse(
+            f"the store of {self._location} is open {holder.where}",
+            remedy="stop that instance before this one starts, as the deployment strategy Recreate does; "
+            "for a copy of its rows, restore it as a new cluster, and leave out protect",
+        )
+
+    @property
+    def _location(self) -> str:
+        return (self._settings or self._config.backup).protect
+
+    # --- while the node runs ---------------------------------------------------------------------
+
+    def attach(self, node: Node) -> None:
+        """Keep the record for a node that has just started with this writer."""
+        self._node = node
+        self._begin_watch()
+
+    async def look_for_successor(self) -> None:
+        """Before the first write, look briefly for a later timeline, if there is a reason to expect one."""
+        node = self._node
+        if node is None or node.host.protector is None or self._is_restored or not self.is_holder:
+            return
+        if self.follows_another or node.env.disk.exists(self._paths.rivals):
+            await node.host.waiters.until(lambda: node.replica is None or node.replica.leads, POLL_S)
+            await node.host.protector.refresh()
+
+    def write_refusal(self) -> NeumannError | None:
+        """Return why the node must not acknowledge a write now, or None. Every write calls this."""
+        if self._settings is None or self._node is None:
+            return None
+
+        if (winner := self._state.winner) is not None:
+            return self._replaced(winner)
+        protector = self._node.host.protector
+        if protector is not None and (problem := protector.successor()) is not None:
+            return WrongHistory(
+                f"this instance takes no writes, because a later one has replaced it: {problem.cause}",
+                remedy=problem.remedy,
+            )
+        if self._now_s() - self._tried_s > SILENCE_S:
+            return Unavailable("this instance was frozen, and checks for a successor", remedy="try again")
+        return None
+
+    def _replaced(self, winner: Record) -> WrongHistory:
+        return WrongHistory(
+            f"this instance takes no more writes: the store of {self._location} was opened {winner.where}",
+            remedy=f"stop this instance, and keep {self._paths.root}, which may have writes that the other "
+            "one lacks; to save them, or to continue here, see docs/runbook.md, Two timelines conflict",
+        )
+
+    def check_upload(self) -> None:
+        """Raise if this instance has started without the record, and another one holds it. This blocks.
+
+        Otherwise a copy that started during an outage would write into the log of its original.
+        """
+        state, settings = self._state, self._settings
+        if settings is None or state.own.number:
+            return
+        if state.winner is not None:
+            raise self._replaced(state.winner)
+
+        backend = self._backend(settings)
+        found = writer_record.read(backend).record
+        if found is None or found.run == state.own.run or is_free(found, state.own):
+            return
+        if self._is_own_repository(backend):  # Otherwise the upload reports whose it is.
+            raise Unavailable(
+                f"the store of {settings.protect} may be open {found.where}",
+                remedy=f"wait: the uploads begin if that instance does not answer within {SILENCE_S:g} s",
+            )
+
+    def _begin_watch(self) -> None:
+        if self._watch is None:
+            if not self.is_holder:
+                self._begin_as_newcomer()
+            self._tried_s = self._now_s()
+            self._watch = asyncio.ensure_future(self._keep_watch())
+
+    async def _keep_watch(self) -> None:
+        """Answer questions and notice a successor, or take the record as soon as that is possible."""
+        await self._first_pause()
+        step: asyncio.Future[None] | None = None
+        try:
+            while True:
+                round_s = self._now_s()
+                if (settings := self._wanted_settings()) != self._settings:
+                    if step is not None:
+                        step.cancel()
+                        step = None
+                    await self._change_settings(settings)
+                if step is None:
+                    step_s, step = round_s, asyncio.ensure_future(self._watch_once())
+                await asyncio.wait([step], timeout=POLL_S)
+
+                # A step that fails or hangs counts as tried, because an outage must not stop the store.
+                self._tried_s = max(self._tried_s, step_s if step.done() else round_s)
+                if step.done():
+                    step = None
+                period_s = POLL_S if self._state.question is None else _ASKING_POLL_S
+                await asyncio.sleep(max(0.0, round_s + period_s - self._now_s()))
+        finally:
+            if step is not None:
+                step.cancel()
+
+    async def _first_pause(self) -> None:
+        node = self._node
+        if node is None or self._settings is None or self.is_holder:
+            await asyncio.sleep(POLL_S)
+            return
+
+        # A new store can take the record once it has claimed the repository.
+        await node.host.waiters.until(
+            lambda: node.replica is not None and node.replica.archiving.archiver.has_history, POLL_S
+        )
+
+    async def _change_settings(self, settings: BackupConfig | None) -> None:
+        """Follow a reload, or a change of the members. A repository that no longer counts is released."""
+        if settings is None or self._settings is None or settings.protect != self._settings.protect:
+            await self._release()
+            self._state = self._state.as_newcomer()
+        self._settings = settings
+
+    async def _watch_once(self) -> None:
+        # A node that still waits for its restore takes the record with `hold`.
+        if self._settings is not None and (self._has_run or self._state.own.number):
+            with contextlib.suppress(NeumannError):  # The node's own uploads and probes report an outage.
+                await self._step(math.inf)
+
+    async def close(self, *, releases: bool = True) -> None:
+        """End the watch. With `releases`, let the next instance start at once."""
+        if self._watch is not None:
+            self._watch.cancel()
+        if releases:
+            await self._release()
+        self._calls.close()
+
+    async def _release(self) -> None:
+        """Give up the record. If that fails, the next instance only has to wait for SILENCE_S."""
+        settings = self._settings
+        last_write, self._last_write = self._last_write, None
+        if settings is None or last_write is None or self._state.winner is not None:
+            return
+
+        with contextlib.suppress(NeumannError, TimeoutError):
+            async with asyncio.timeout(POLL_S):
+                await asyncio.wait([last_write])  # It must not overwrite what follows.
+                while True:
+                    backend, reading = await self._calls.run(partial(self._read, settings), POLL_S)
+                    record = parting_record(self._state, reading.record, has_run=self._has_run)
+                    if record is None:
+                        return
+                    write = partial(writer_record.replace, backend, reading, record)
+                    if await self._calls.run(write, POLL_S):
+                        return
+
+    # --- the record ------------------------------------------------------------------------------
+
+    async def _step(self, limit_s: float, *, is_required: bool = False) -> bool:
+        """Read the record, and change it if that is due. Raises Unavailable after `limit_s` of silence.
+
+        Unless `is_required`, a repository that is not this directory's is left alone, and the result is
+        False. So nothing is written to an empty mount point.
+        """
+        settings = self._settings
+        assert settings is not None
+        try:
+            backend, reading = await self._calls.run(partial(self._read, settings), _PATIENCE_S, limit_s)
+            if not (is_required or self._is_involved(reading.record)):
+                is_own = partial(self._is_own_repository, backend)
+                if not await self._calls.run(is_own, _PATIENCE_S, limit_s):
+                    return False
+
+            if (record := self._advance(reading.record)) is not None:
+                write = partial(writer_record.replace, backend, reading, record)
+                self._last_write = asyncio.ensure_future(self._calls.run(write, _PATIENCE_S, limit_s))
+                self._last_write.add_done_callback(lambda done: done.cancelled() or done.exception())
+                if await asyncio.shield(self._last_write):
+                    self._read_s = self._now_s()  # The holder could not answer any sooner.
+                    self._advance(record)
+        except NeumannError:
+            self._state = self._state._replace(silent_s=0.0)  # The holder may have the same outage.
+            raise
+        return True
+
+    def _is_involved(self, found: Record | None) -> bool:
+        """Return whether an existing record is known to concern this instance."""
+        state = self._state
+        return found is not None and bool(state.own.number or state.question or found.lock == state.own.lock)
+
+    def _advance(self, found: Record | None) -> Record | None:
+        """Update the state by the record that the repository has, and return what to write, if anything."""
+        before, last_read_s = self._state, self._read_s
+        self._read_s = self._now_s()
+        self._state, record = decide(before, found, self._read_s - last_read_s)
+
+        question, winner = self._state.question, self._state.winner
+        if question is not None and (self._reported is None or self._reported.run != question.run):
+            self._reported = question
+            log.warning("waiting for the instance %s, to close the store", question.where)
+        if winner is not None and before.winner is None and self._has_run:
+            log.error("%s", self._replaced(winner))
+        return record
+
+    def _backend(self, settings: BackupConfig) -> Backend:
+        """Return the repository's backend. The first call blocks, to read whether it is encrypted."""
+        opened = self._opened
+        if opened is None or opened[0] != settings:
+            backend = self.backends.repository(settings.protect, settings.encryption_key_file)
+            opened = self._opened = settings, backend
+        return opened[1]
+
+    def _read(self, settings: BackupConfig) -> tuple[Backend, Reading]:
+        backend = self._backend(settings)
+        return backend, writer_record.read(backend)
+
+    def _is_own_repository(self, backend: Backend) -> bool:
+        """Return whether the repository has this directory's timeline or its cluster's claim. This blocks."""
+        identity = read_identity(self._env.disk, self._paths)
+        if backend.exists(key_of(names.history_name(identity.timeline))):
+            return True
+        try:
+            return identity.cluster_id in claim.owners(backend)
+        except (Corrupt, ColdObject):
+            return False

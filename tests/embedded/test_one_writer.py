@@ -1,0 +1,175 @@
+"""A repository has one writer: a start waits for the running instance, and a replaced one refuses writes.
+
+The tests run in virtual time, with the application of simulated_app.py.
+"""
+
+import asyncio
+from random import Random
+
+import pytest
+
+from neumann.errors import InUse, WrongHistory
+from neumann.node.protection.writer_decision import POLL_S, SILENCE_S
+from neumann.node.protection.writer_record import KEY
+from tests.campaigns.instances.bucket import ROWS
+from tests.campaigns.instances.instance import Instance
+from tests.embedded.simulated_app import simulated
+
+pytestmark = pytest.mark.integration
+
+
+def start(app, machine):
+    return Instance(machine, app.bucket, Random(machine.name))
+
+
+def now_s():
+    return asyncio.get_running_loop().time()
+
+
+def without_record(app):
+    return {key: data for key, data in app.bucket.objects.items() if not key.endswith(KEY)}
+
+
+@simulated
+async def test_a_start_waits_for_the_running_instance_and_gets_all_its_writes(app):
+    """Bug: both instances acknowledged writes, and the survivor lacked those of the other."""
+    old = await app.open("first")
+    opening = asyncio.ensure_future((new := start(app, app.other)).open())
+    await asyncio.sleep(2 * SILENCE_S)
+    assert not opening.done()
+
+    await old.put("last", 0)
+    assert await old.close() is None
+
+    assert await opening is None
+    assert await new.keys(ROWS) == {"first", "last"}
+
+
+@pytest.mark.parametrize("is_copy", [False, True])
+@simulated
+async def test_a_start_beside_an_instance_that_stays_is_refused(app, is_copy):
+    """Bug: a copy with production's settings took over its repository."""
+    production = await app.open_idle("first")
+    if is_copy:
+        app.other.disk = app.machine.disk.fork()
+
+    error = await start(app, app.other).open()
+
+    assert isinstance(error, InUse)
+    await production.put("later", 0)
+    assert await production.wait_protected(30) is None
+    assert app.bucket.latest().rows == {"first", "later"}
+
+
+@pytest.mark.parametrize("has_backups", [False, True])
+@simulated
+async def test_one_of_two_simultaneous_starts_is_refused(app, has_backups):
+    """Bug: both acknowledged writes."""
+    if has_backups:
+        await app.run("first", machine=app.third)
+
+    errors = await asyncio.gather(start(app, app.machine).open(), start(app, app.other).open())
+
+    assert {type(error) for error in errors} == {type(None), InUse}
+
+
+@pytest.mark.parametrize(
+    ("is_closed", "is_same_directory", "waits"),
+    [(True, False, False), (False, True, False), (False, False, True)],
+)
+@simulated
+async def test_a_start_waits_only_after_a_crash_elsewhere(app, is_closed, is_same_directory, waits):
+    old = await app.open_idle("first")
+    if is_closed:
+        assert await old.close() is None
+    old.end()
+
+    began_s = now_s()
+    await app.open("second", machine=app.machine if is_same_directory else app.other)
+
+    assert (now_s() - began_s >= SILENCE_S) is waits
+
+
+@simulated
+async def test_an_idle_store_does_not_rewrite_the_record(app):
+    await app.open_idle("first")
+    [key] = (key for key in app.bucket.objects if key.endswith(KEY))
+    record = app.bucket.objects[key]
+
+    await asyncio.sleep(60)
+
+    assert app.bucket.objects[key] is record
+
+
+@simulated
+async def test_a_replaced_instance_refuses_writes_and_uploads_those_that_it_has_acknowledged(app):
+    """Bug: it kept acknowledging writes, although it knew of its successor."""
+    old = await app.open_idle("first")
+    old.link.is_down = True
+    new = await app.open(machine=app.other)
+    await old.put("during the outage", 0)
+
+    old.link.is_down = False
+    await asyncio.sleep(2 * POLL_S)
+
+    with pytest.raises(WrongHistory):
+        await old.put("late", 0)
+    assert any(b"during the outage" in data for data in app.bucket.objects.values())
+    await new.put("of the successor", 0)
+
+
+@simulated
+async def test_a_replaced_directory_refuses_writes_after_a_restart(app):
+    """Bug: it acknowledged writes that no restore of `latest` would have."""
+    old = await app.open_idle("first")
+    old.link.is_down = True
+    await old.put("unsent", 0)
+    old.end()
+    await app.run("second", machine=app.other)
+
+    for _ in range(2):
+        restarted = await app.open()
+        with pytest.raises(WrongHistory) as refused:
+            await restarted.put("late", 0)
+        await restarted.close()
+        restarted.end()
+
+    # One command retires the successor, and the other one follows it.
+    assert refused.value.remedy.count("neumann-admin timeline-retire") == 2
+
+
+@simulated
+async def test_a_copy_that_starts_during_an_outage_uploads_nothing(app):
+    """Bug: it continued the log of its idle original, whose own uploads were then refused."""
+    production = await app.open_idle("first")
+    app.other.disk = app.machine.disk.fork()
+    copy = await app.open("of the copy", machine=app.other, is_down=True)
+    before = without_record(app)
+
+    copy.link.is_down = False
+    await asyncio.sleep(2 * SILENCE_S)
+
+    with pytest.raises(WrongHistory):
+        await copy.put("late", 0)
+    assert await copy.close() is not None
+    assert without_record(app) == before
+    await production.put("later", 0)
+    assert await production.wait_protected(30) is None
+
+
+@simulated
+async def test_a_start_whose_restore_fails_returns_the_record(app):
+    old = await app.open_idle("first")
+    old.link.is_down = True
+    objects = app.bucket.objects
+    intact = dict(objects)
+    for key in [key for key in objects if "/wal/" in f"/{key}" or "snapshots/" in key]:
+        del objects[key]
+
+    assert await start(app, app.other).open() is not None
+    objects |= {key: data for key, data in intact.items() if key not in objects}
+    old.link.is_down = False
+    await asyncio.sleep(2 * POLL_S)
+
+    await old.put("later", 0)
+    assert await old.wait_protected(30) is None

@@ -1,0 +1,111 @@
+"""The rules of the writer record as tables, and how the record is stored."""
+
+import pytest
+
+from neumann.backends.router import Backends
+from neumann.backup.files.record_format import encode_record
+from neumann.env.disk import RealDisk
+from neumann.node.protection import writer_record
+from neumann.node.protection.writer_decision import POLL_S, SILENCE_S, State, Step, decide, parting_record
+from neumann.node.protection.writer_record import KEY, Record
+
+OWN = Record(run="own", lock="here")
+HELD = OWN._replace(number=5)
+OTHER = Record(number=4, run="other", lock="there")
+ASKED = OTHER._replace(is_asked=True)
+ANSWERED = OTHER._replace(answers=1)
+CLOSED = OTHER._replace(is_closed=True)
+CRASHED_HERE = OTHER._replace(lock="here")
+SUCCESSOR = Record(number=6, run="successor", lock="elsewhere")
+UNREADABLE = Record()
+
+NEWCOMER = State(OWN)
+WAITING = State(OWN, question=ASKED, silent_s=SILENCE_S - 1)
+HOLDER = State(HELD)
+REPLACED = State(HELD, winner=SUCCESSOR)
+REPAIR = Step(HOLDER, HELD._replace(answers=1))
+
+# The state, the record that is found, the seconds since the last read, and the step.
+STEPS = {
+    "a missing record is created": (NEWCOMER, None, 0, Step(NEWCOMER, OWN._replace(number=1))),
+    "a closed record is taken": (NEWCOMER, CLOSED, 0, Step(State(OWN, previous=CLOSED), HELD)),
+    "so is this directory's": (
+        NEWCOMER,
+        CRASHED_HERE,
+        0,
+        Step(State(OWN, previous=CRASHED_HERE), HELD),
+    ),
+    "any other holder is asked": (NEWCOMER, OTHER, 0, Step(State(OWN, question=ASKED), ASKED)),
+    "an old question does not shorten the wait": (NEWCOMER, ASKED, 60, Step(State(OWN, question=ASKED))),
+    "an unreadable record may have a holder": (
+        NEWCOMER,
+        UNREADABLE,
+        0,
+        Step(State(OWN, question=Record(is_asked=True)), Record(is_asked=True)),
+    ),
+    "silence adds up": (WAITING, ASKED, 0.5, Step(WAITING._replace(silent_s=SILENCE_S - 0.5))),
+    "a read that hangs adds little": (
+        State(OWN, question=ASKED),
+        ASKED,
+        60,
+        Step(State(OWN, question=ASKED, silent_s=POLL_S)),
+    ),
+    "a silent holder is replaced": (
+        WAITING,
+        ASKED,
+        1,
+        Step(WAITING._replace(silent_s=SILENCE_S, previous=ASKED), HELD),
+    ),
+    "a lost question is asked again": (WAITING, OTHER, 1, Step(State(OWN, question=ASKED), ASKED)),
+    "an answer wins": (WAITING, ANSWERED, 1, Step(State(OWN, winner=ANSWERED))),
+    "a faster newcomer wins": (WAITING, SUCCESSOR, 1, Step(State(OWN, winner=SUCCESSOR))),
+    "a close ends the wait": (WAITING, CLOSED, 0, Step(State(OWN, previous=CLOSED), HELD)),
+    "a write counts although its reply was lost": (WAITING, HELD, 0, Step(HOLDER)),
+    "an idle holder writes nothing": (HOLDER, HELD, 60, Step(HOLDER)),
+    "the holder answers": (HOLDER, HELD._replace(is_asked=True), 0, REPAIR),
+    "it repairs a lost record": (HOLDER, None, 0, REPAIR),
+    "it repairs an unreadable record": (HOLDER, UNREADABLE, 0, REPAIR),
+    "it undoes a late write of its predecessor": (HOLDER, ANSWERED, 0, REPAIR),
+    "a higher number replaces it": (HOLDER, SUCCESSOR, 0, Step(REPLACED)),
+    "so does the last of two simultaneous writes": (
+        HOLDER,
+        OTHER._replace(number=5),
+        0,
+        Step(State(HELD, winner=OTHER._replace(number=5))),
+    ),
+    "the successor's close revives nobody": (REPLACED, SUCCESSOR._replace(is_closed=True), 0, Step(REPLACED)),
+    "nor does a late write of its own": (REPLACED, HELD._replace(answers=1), 0, Step(REPLACED)),
+    "a returned record does": (REPLACED, HELD._replace(number=7), 0, Step(State(HELD._replace(number=7)))),
+}
+
+
+@pytest.mark.parametrize(("state", "found", "elapsed_s", "step"), STEPS.values(), ids=STEPS)
+def test_the_step_after_a_read(state, found, elapsed_s, step):
+    assert decide(state, found, elapsed_s) == step
+
+
+@pytest.mark.parametrize(
+    ("previous", "found", "has_run", "written"),
+    [
+        pytest.param(ASKED, HELD, True, HELD._replace(is_closed=True), id="a run closes the record"),
+        pytest.param(ASKED, HELD, False, OTHER._replace(number=6), id="a failed start returns it"),
+        pytest.param(None, HELD, False, HELD._replace(is_closed=True), id="a failed first start closes it"),
+        pytest.param(ASKED, SUCCESSOR, True, None, id="a successor keeps it"),
+        pytest.param(ASKED, None, True, None, id="an empty mount point stays empty"),
+    ],
+)
+def test_what_an_instance_writes_at_its_end(previous, found, has_run, written):
+    assert parting_record(State(HELD, previous=previous), found, has_run=has_run) == written
+
+
+def test_unknown_fields_are_ignored_and_a_corrupt_record_is_replaced(tmp_path):
+    backend = Backends(RealDisk()).backend(str(tmp_path))
+
+    backend.write(KEY, encode_record("writer", {**HELD._asdict(), "later": 1}))
+    assert writer_record.read(backend).record == HELD
+
+    backend.write(KEY, b"corrupt")
+    reading = writer_record.read(backend)
+    assert reading.record == UNREADABLE
+    assert writer_record.replace(backend, reading, OTHER)
+    assert writer_record.read(backend).record == OTHER
