@@ -1,19 +1,25 @@
 """A repository has one writer: a start waits for the running instance, and a replaced one refuses writes.
 
-The tests run in virtual time, with the application of simulated_app.py.
+Most tests run in virtual time, with the application of simulated_app.py.
 """
 
 import asyncio
+import contextlib
+import os
+import signal
 from random import Random
 
 import pytest
 
-from neumann.errors import InUse, WrongHistory
+import neumann.sync
+from neumann.errors import InUse, Unavailable, WrongHistory
 from neumann.node.protection.writer_decision import POLL_S, SILENCE_S
 from neumann.node.protection.writer_record import KEY
 from tests.campaigns.instances.bucket import ROWS
 from tests.campaigns.instances.instance import Instance
 from tests.embedded.simulated_app import simulated
+from tests.support.apps import node_pid
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
@@ -173,3 +179,69 @@ async def test_a_start_whose_restore_fails_returns_the_record(app):
 
     await old.put("later", 0)
     assert await old.wait_protected(30) is None
+
+
+@simulated
+async def test_a_waiting_start_writes_nothing_to_a_repository_that_has_vanished(app):
+    await app.open_idle("first")
+    opening = asyncio.ensure_future(start(app, app.other).open())
+    await asyncio.sleep(SILENCE_S)
+    app.machine.exit()
+    app.bucket.objects.clear()
+
+    assert await opening is not None
+    assert not app.bucket.objects
+
+
+# --- real processes --------------------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def running(directory, repository):
+    """Open a store whose `close` may report that `latest` lacks its writes."""
+    db = neumann.sync.open(directory, protect=repository, restore_if_missing=True)
+    try:
+        db.put("t", directory.name, 1)
+        db.wait_protected()
+        yield db
+    finally:
+        with contextlib.suppress(Unavailable):
+            db.close()
+
+
+def test_a_frozen_instance_refuses_its_next_write_only_if_it_has_a_successor(tmp_path):
+    """Bug: it acknowledged writes before it had noticed its successor."""
+    repository = created(tmp_path / "repo")
+    with (
+        running(tmp_path / "replaced", repository) as replaced,
+        running(tmp_path / "alone", created(tmp_path / "other")) as alone,
+    ):
+        pids = [node_pid(tmp_path / name) for name in ("replaced", "alone")]
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+        try:
+            with running(tmp_path / "successor", repository):
+                pass
+        finally:
+            for pid in pids:
+                os.kill(pid, signal.SIGCONT)
+
+        with pytest.raises(WrongHistory):
+            replaced.put("t", "late", 1)
+        alone.put("t", "late", 1)
+
+
+def test_an_instance_refuses_writes_once_it_has_seen_a_rollback(tmp_path):
+    """Bug: it kept acknowledging writes that no restore of `latest` would have."""
+    repository = created(tmp_path / "repo")
+    with running(tmp_path / "data", repository) as db:
+        db.restore_point("before")
+        db.put("t", "mistake", 1)
+        db.wait_protected()
+
+        neumann.Repository(repository).restore(tmp_path / "rollback", until="before", make_latest=True)
+        with pytest.raises(Unavailable):
+            db.wait_protected()
+
+        with pytest.raises(WrongHistory):
+            db.put("t", "late", 1)

@@ -69,8 +69,8 @@ class Writer:
 
         self._watch: asyncio.Future[None] | None = None
         self._last_write: asyncio.Future[bool] | None = None
-        self._reported: Record | None = None
-        """The last holder that the log has named."""
+        self._has_asked = False
+        self._logged_run: str | None = None
         self._read_s = self._tried_s = self._now_s()
 
     def _now_s(self) -> float:
@@ -149,7 +149,7 @@ class Writer:
         """Raise InUse if a restore has lost the record. Without conditional writes, two can take it."""
         if self._settings is None:
             return
-        await self._insist()
+        await self._insist(is_required=True)
         if (winner := self._state.winner) is not None:
             raise self._in_use(winner)
         self._is_restored = True
@@ -158,12 +158,15 @@ class Writer:
         """Ask the holder until it closes or stays silent. Only an answer after `wait_s` raises InUse."""
         deadline_s = self._now_s() + wait_s
         self._begin_as_newcomer()
+        self._has_asked = False
         refusal = None
 
         while True:
             try:
-                if is_required or refusal or self._state.question is not None:
-                    await self._insist()
+                if self._has_asked:  # If the record vanishes now, its volume may have gone.
+                    await self._insist(is_required=False)
+                elif is_required:
+                    await self._insist(is_required=True)
                 elif not await self._step(limit_s):
                     return
             except NeumannError as error:
@@ -182,13 +185,17 @@ class Writer:
                 self._state = self._state.as_newcomer()
             await asyncio.sleep(_ASKING_POLL_S)
 
-    async def _insist(self) -> None:
+    async def _insist(self, *, is_required: bool) -> None:
         """Take one step in a repository that has responded before, and outlast a short outage."""
         deadline_s = self._now_s() + COMPARE_S
         while True:
             try:
-                await self._step(COMPARE_S, is_required=True)
-                return
+                if await self._step(COMPARE_S, is_required=is_required):
+                    return
+                raise Unavailable(
+                    f"{writer_record.KEY} has vanished from {self._location}",
+                    remedy="check that the repository is mounted, and start again",
+                )
             except Unavailable:
                 if self._now_s() >= deadline_s:
                     raise
@@ -320,6 +327,7 @@ class Writer:
         if settings is None or self._settings is None or settings.protect != self._settings.protect:
             await self._release()
             self._state = self._state.as_newcomer()
+            self._has_asked = False
         self._settings = settings
 
     async def _watch_once(self) -> None:
@@ -387,7 +395,7 @@ class Writer:
     def _is_involved(self, found: Record | None) -> bool:
         """Return whether an existing record is known to concern this instance."""
         state = self._state
-        return found is not None and bool(state.own.number or state.question or found.lock == state.own.lock)
+        return found is not None and bool(state.own.number or self._has_asked or found.lock == state.own.lock)
 
     def _advance(self, found: Record | None) -> Record | None:
         """Update the state by the record that the repository has, and return what to write, if anything."""
@@ -396,9 +404,11 @@ class Writer:
         self._state, record = decide(before, found, self._read_s - last_read_s)
 
         question, winner = self._state.question, self._state.winner
-        if question is not None and (self._reported is None or self._reported.run != question.run):
-            self._reported = question
-            log.warning("waiting for the instance %s, to close the store", question.where)
+        if question is not None:
+            self._has_asked = True
+            if question.run != self._logged_run:
+                self._logged_run = question.run
+                log.warning("waiting for the instance %s, to close the store", question.where)
         if winner is not None and before.winner is None and self._has_run:
             log.error("%s", self._replaced(winner))
         return record
