@@ -92,7 +92,7 @@ FAULTS = {
         ],
     ),
     "failed-comparison-revives-an-outdated-directory": Fault(
-        seed=0,
+        seed=7,
         rules=("stale",),
         patches=[
             _patch(
