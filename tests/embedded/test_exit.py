@@ -103,9 +103,8 @@ logging.basicConfig(filename=log_file, filemode="w", format="%(levelname)s %(nam
 db = asyncio.new_event_loop().run_until_complete(neumann.open(data_dir, timeout_s=60, shared=True))
 os.rename(data_dir, data_dir + ".moved")  # This makes the store fail at exit.
 """
-    ended = run([sys.executable, "-c", program, tmp_path / "data", tmp_path / "log"])
+    run_cleanly(program, tmp_path / "data", tmp_path / "log")
 
-    assert ended.code == 1
     assert "ERROR neumann.embedded.exit_errors" in (tmp_path / "log").read_text()
 
 
@@ -134,3 +133,21 @@ db.put("t", "k", 1)
     assert ended.code == 1, ended.err
     assert ended.out == "earlier handler\n"
     assert (tmp_path / "report").read_text() == "buffered"
+
+
+@pytest.mark.parametrize(
+    ("options", "code"), [("shared=False", 0), ("shared=True", 0), ("protect='repo'", 1)]
+)
+def test_deleting_an_open_store_fails_only_a_program_that_protects_it(tmp_path, options, code):
+    """Bug: a program that left a store open in a temporary directory exited with 1."""
+    program = f"""
+import os, sys
+import neumann.sync
+os.chdir(sys.argv[1])
+db = neumann.sync.open("data", timeout_s=60, {options})
+db.put("t", "k", 1)
+os.rename("data", "deleted")
+"""
+    ended = run([sys.executable, "-c", program, tmp_path])
+
+    assert ended.code == code, ended.err
