@@ -199,7 +199,7 @@ class Checker:
             left_s = self._expires_s[key] - self._now_s()
             if key not in tokens:
                 require(left_s <= error_s, "expiry", f"{key} is gone {left_s:.0f} s early")
-            elif key not in self._extended:
+            elif key not in self._extended and not instance.is_replaced:  # A refusal delays the expiry.
                 require(-left_s <= error_s, "expiry", f"{key} is still there after {-left_s:.0f} s more")
 
     def reported_conflict(self, instance):

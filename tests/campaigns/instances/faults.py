@@ -71,8 +71,8 @@ FAULTS = {
         patches=[_patch("backup.archive.timelines:conflicts", "= fork.is_marked", "= False")],
     ),
     "two-first-starts-spoil-the-repository": Fault(
-        seed=11,
-        rules=("lost",),
+        seed=1,
+        rules=("lost", "refused"),
         patches=[_patch("backup.archive.claim:acquire", "return winner", "return own")],
     ),
     "killed-first-start-blocks-all-starts": Fault(
@@ -110,7 +110,18 @@ FAULTS = {
                 "backup.directory_verdict:_judge_on_latest",
                 "return DirectoryVerdict.OLD_IMAGE",
                 "return DirectoryVerdict.KEPT",
-            )
+            ),
+            _patch(
+                "node.lifecycle.leftover:_compare_in_cluster", "KEPT and end_if", "KEPT and False and end_if"
+            ),
+        ],
+    ),
+    "start-replaces-a-running-instance-that-keeps-writing": Fault(
+        seed=0,
+        rules=("two writers",),
+        patches=[
+            _patch("node.protection.writer_decision:is_free", "return found.is_closed", "return True"),
+            _patch("node.protection.one_writer:Writer.write_refusal", "if self._settings is None", "if True"),
         ],
     ),
     "stray-copy-replaces-production": Fault(
