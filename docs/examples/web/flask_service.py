@@ -1,7 +1,7 @@
 """Shopping carts in a Flask application that needs no persistent volume.
 
-The store is backed up continuously, and an empty directory is restored from the backups. Run only one
-instance at a time.
+The store is backed up continuously, and an empty directory is restored from the backups. A second instance
+waits for the first to close the store, so deploy with a strategy such as Kubernetes' `Recreate`.
 
     export DATA_DIR=data BACKUPS=s3://backups/carts
     neumann-admin repo-create --repo $BACKUPS    # only before the first start
