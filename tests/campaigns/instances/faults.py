@@ -50,7 +50,7 @@ FAULTS = {
         ],
     ),
     "protected-on-a-retired-timeline": Fault(
-        seed=7,
+        seed=25,
         rules=("lost",),
         patches=[_patch("backup.standing:standing_of", "timeline)), has_writes=False)", "timeline)))")],
     ),
@@ -66,7 +66,7 @@ FAULTS = {
         ],
     ),
     "write-during-a-restore-vanishes": Fault(
-        seed=20,
+        seed=23,
         rules=("lost",),
         patches=[_patch("backup.archive.timelines:conflicts", "= fork.is_marked", "= False")],
     ),
@@ -76,12 +76,12 @@ FAULTS = {
         patches=[_patch("backup.archive.claim:acquire", "return winner", "return own")],
     ),
     "killed-first-start-blocks-all-starts": Fault(
-        seed=14,
+        seed=10,
         rules=("refused",),
         patches=[_patch("backup.archive.claim:unused_history", "if claim.is_first_start", "if False")],
     ),
     "return-after-an-idle-run-blocks-restores": Fault(
-        seed=0,
+        seed=6,
         rules=("refused",),
         patches=[
             _patch(
@@ -92,7 +92,7 @@ FAULTS = {
         ],
     ),
     "failed-comparison-revives-an-outdated-directory": Fault(
-        seed=7,
+        seed=15,
         rules=("stale",),
         patches=[
             _patch(
@@ -125,12 +125,12 @@ FAULTS = {
         ],
     ),
     "stray-copy-replaces-production": Fault(
-        seed=3,
+        seed=27,
         rules=("replaced",),
         patches=[_patch("node.protection.rivals:Rivals._decide", "if standing.rivals:", "if False:")],
     ),
     "both-remedies-roll-back-the-store": Fault(
-        seed=1,
+        seed=4,
         rules=("unannounced",),
         patches=[
             _patch("backup.files.retire:_check_retirement", "if not (sharing := list(found)):", "if True:")
