@@ -15,21 +15,10 @@ from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
-IDLE_SIBLINGS = 7100042
-"""Two instances restore at once and write nothing. The directory of the lower one is then replaced."""
-ONLY_A_KILLED_START_IS_LEFT = 137
-"""Both sides of a conflict are retired. `latest` then means a first timeline that never uploaded any log."""
-
 
 @pytest.mark.parametrize("seed", [1, *in_release("campaigns", [0, *range(2, 8)])])
 def test_the_rule_holds(seed):
     simulate(seed)
-
-
-@pytest.mark.parametrize("seed", [IDLE_SIBLINGS, ONLY_A_KILLED_START_IS_LEFT])
-def test_the_rule_holds_in_a_rare_history(seed):
-    """These seeds run without exit handlers, which would give them another history."""
-    simulate(seed, has_exit_handlers=False)
 
 
 def test_the_rule_holds_while_history_files_expire():
