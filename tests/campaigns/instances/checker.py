@@ -235,9 +235,14 @@ class Checker:
         lost = _unreachable(self.bucket, reachable_before)
         if lost:
             on_discarded_timelines = {row for row in lost if self._written[row] in command.discarded}
-            announced = on_discarded_timelines - before.end_of(command.kept).rows
+            # A timeline whose log has expired lives on only in its descendants, whose writes include its own.
+            inherited = before.end_of(command.discarded[-1]).rows
+            of_expired_timelines = {row for row in lost & inherited if not before.has_log(self._written[row])}
+            announced = (on_discarded_timelines | of_expired_timelines) - before.end_of(command.kept).rows
             unannounced = lost - announced
             require(not unannounced, "unannounced", f"{command} has also lost {sorted(unannounced)}")
+            for promised in self._promises.values():
+                promised.difference_update(of_expired_timelines)
 
     def retired(self, timeline):
         """Record a retirement, which ends the promises that were made on that timeline."""
