@@ -193,6 +193,23 @@ async def test_a_waiting_start_writes_nothing_to_a_repository_that_has_vanished(
     assert not app.bucket.objects
 
 
+@simulated
+async def test_a_start_that_cannot_write_the_record_reports_why(app):
+    """Bug: the status blamed another instance and advised waiting, although a permission was missing."""
+    crashed = await app.open_idle("first")
+    app.other.disk = app.machine.disk.fork()
+    crashed.end()
+
+    moved = start(app, app.other)
+    moved.link.denied.add("put")
+    assert await moved.open() is None
+    await moved.put("second", 0)
+
+    assert "put is denied" in str(await moved.wait_protected(3 * SILENCE_S))
+    moved.link.denied.clear()
+    assert await moved.wait_protected(3 * SILENCE_S) is None
+
+
 # --- real processes --------------------------------------------------------------------------------------
 
 

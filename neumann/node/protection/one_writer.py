@@ -70,6 +70,8 @@ class Writer:
         self._watch: asyncio.Future[None] | None = None
         self._last_write: asyncio.Future[bool] | None = None
         self._has_asked = False
+        self._failure: NeumannError | None = None
+        """Why the last step has failed, if it has."""
         self._logged_run: str | None = None
         self._read_s = self._tried_s = self._now_s()
 
@@ -272,11 +274,15 @@ class Writer:
         found = writer_record.read(backend).record
         if found is None or found.run == state.own.run or is_free(found, state.own):
             return
-        if self._is_own_repository(backend):  # Otherwise the upload reports whose it is.
-            raise Unavailable(
-                f"the store of {settings.protect} may be open {found.where}",
-                remedy=f"wait: the uploads begin if that instance does not answer within {SILENCE_S:g} s",
-            )
+        if not self._is_own_repository(backend):
+            return  # The upload reports whose it is.
+
+        doubt = f"the store of {settings.protect} may be open {found.where}"
+        if (failure := self._failure) is not None:
+            raise Unavailable(f"{doubt}, which can't be asked: {failure.message}", remedy=failure.remedy)
+        raise Unavailable(
+            doubt, remedy=f"wait: the uploads begin if that instance does not answer within {SILENCE_S:g} s"
+        )
 
     def _begin_watch(self) -> None:
         if self._watch is None:
@@ -387,9 +393,12 @@ class Writer:
                 if await asyncio.shield(self._last_write):
                     self._read_s = self._now_s()  # The holder could not answer any sooner.
                     self._advance(record)
-        except NeumannError:
+        except NeumannError as error:
+            self._failure = error
             self._state = self._state._replace(silent_s=0.0)  # The holder may have the same outage.
             raise
+
+        self._failure = None
         return True
 
     def _is_involved(self, found: Record | None) -> bool:
