@@ -6,6 +6,7 @@ Most tests run in virtual time, with the application of simulated_app.py.
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 from random import Random
 
@@ -19,6 +20,7 @@ from tests.campaigns.instances.bucket import ROWS
 from tests.campaigns.instances.instance import Instance
 from tests.embedded.simulated_app import simulated
 from tests.support.apps import node_pid
+from tests.support.polling import wait_until
 from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
@@ -262,3 +264,15 @@ def test_an_instance_refuses_writes_once_it_has_seen_a_rollback(tmp_path):
 
         with pytest.raises(WrongHistory):
             db.put("t", "late", 1)
+
+
+def test_a_directory_with_only_a_snapshot_waits_for_the_running_instance(tmp_path):
+    """Bug: it adopted the snapshot without asking, and acknowledged writes that it never uploaded."""
+    repository = created(tmp_path / "repo")
+    with running(tmp_path / "data", repository) as db:
+        wait_until(lambda: list(repository.glob("snapshots/*/manifest")), "the first backup is done")
+        shutil.copytree(repository / "snapshots", tmp_path / "copy/raft/snapshots")
+
+        with pytest.raises(InUse):
+            neumann.sync.open(tmp_path / "copy", protect=repository, wait_s=0).close()
+        db.put("t", "later", 1)

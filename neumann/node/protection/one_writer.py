@@ -18,7 +18,7 @@ from functools import partial
 from neumann.backends.base import Backend
 from neumann.backup.archive import claim
 from neumann.backup.archive.log_keys import key_of
-from neumann.backup.data_directory.adopt import read_identity
+from neumann.backup.data_directory.adopt import newest_data, read_identity
 from neumann.backup.files.access import backends_of
 from neumann.config import BackupConfig, Config
 from neumann.env.loggers import get_logger
@@ -134,9 +134,9 @@ class Writer:
             log.info("%s can't be checked for another instance: %s", self._settings.protect, error)
 
     def _is_startable(self) -> bool:
-        """Return whether the directory has a store without other voters, and no node runs in it."""
+        """Return whether no node runs in the directory, and it has a snapshot or a sole voter's state."""
         on_disk = look(self._env.disk, self._paths, self._config.node.id)
-        is_alone = on_disk.has_member_state and not on_disk.other_voters
+        is_alone = on_disk.history is not None and not on_disk.other_voters
         return is_alone and not self._files.place(self._paths.root).is_in_use
 
     async def hold(self, wait_s: float | None = None) -> None:
@@ -436,10 +436,14 @@ class Writer:
 
     def _is_own_repository(self, backend: Backend) -> bool:
         """Return whether the repository has this directory's timeline or its cluster's claim. This blocks."""
-        identity = read_identity(self._env.disk, self._paths)
-        if backend.exists(key_of(names.history_name(identity.timeline))):
+        disk, paths = self._env.disk, self._paths
+        # A snapshot that the node has not adopted yet comes without an identity.
+        snapshot = None if disk.exists(paths.identity) else newest_data(disk, paths)
+        origin = snapshot.history if snapshot is not None else read_identity(disk, paths)
+
+        if backend.exists(key_of(names.history_name(origin.timeline))):
             return True
         try:
-            return identity.cluster_id in claim.owners(backend)
+            return origin.cluster_id in claim.owners(backend)
         except (Corrupt, ColdObject):
             return False
