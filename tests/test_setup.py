@@ -68,7 +68,7 @@ def test_help_names_the_extras_and_creates_nothing(checkout):
     assert not (checkout / ".venv").exists()
 
 
-@pytest.mark.integration
+@pytest.mark.release("procedures")
 def test_a_peer_that_cannot_be_installed_stops_nothing(checkout):
     (checkout / "pyproject.toml").write_text('[project.optional-dependencies]\npeers = ["plyvel", "pip>=1"]')
     command = ["env", f"PYTHON={sys.executable}", "PIP_NO_INDEX=1", checkout / "scripts/setup", "peers"]
@@ -84,7 +84,7 @@ def test_a_peer_that_cannot_be_installed_stops_nothing(checkout):
     assert (second_run.code, second_run.err) == (0, "")
 
 
-@pytest.mark.integration
+@pytest.mark.release("procedures")
 def test_a_venv_without_pip_gets_it_and_keeps_its_files(checkout):
     """`uv venv` creates such an environment."""
     (checkout / "pyproject.toml").write_text("[project.optional-dependencies]\npeers = []")
@@ -97,7 +97,7 @@ def test_a_venv_without_pip_gets_it_and_keeps_its_files(checkout):
     assert (checkout / ".venv/kept").exists()
 
 
-@pytest.mark.integration
+@pytest.mark.release("procedures")
 def test_a_pip_that_cannot_be_upgraded_installs_the_project(checkout):
     """A directory of wheels, or a private index, need not have pip."""
     (checkout / "pyproject.toml").write_text(
@@ -141,7 +141,7 @@ def test_a_python_without_wheels_is_the_last_choice(checkout, other_minor, chose
     assert ended.out == f"{chosen}\n"
 
 
-@pytest.mark.integration
+@pytest.mark.release("procedures")
 def test_cdpath_and_user_installations_do_not_disturb_it(checkout):
     (checkout / "pyproject.toml").write_text('[project.optional-dependencies]\npeers = ["pip>=1"]')
     environ = {"CDPATH": ".", "PIP_USER": "1", "PIP_NO_INDEX": "1", "PYTHON": sys.executable}

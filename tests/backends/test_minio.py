@@ -102,6 +102,7 @@ def aws_profile(name, environ):
     return "\n".join([*lines, *(f"{key.lower()} = {environ[key]}" for key in keys), ""])
 
 
+@pytest.mark.release("procedures")
 def test_the_off_site_job_writes_only_its_record_at_the_source(minio, policy, location, key_file, tmp_path):
     # The job has two AWS profiles: a restricted one for the source, and one for the target.
     source = f"{location}-source"

@@ -49,6 +49,7 @@ def test_one_row(online, stem):
     assert online("get", table, key).code == NotFound.exit_code
 
 
+@pytest.mark.release("procedures")
 def test_more_rows_than_fit_in_a_page_or_a_request(online, tmp_path):
     name = "rows.csv"
     # One row more than a page of 1000, with 17 MB of keys in all.

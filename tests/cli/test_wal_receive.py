@@ -13,6 +13,7 @@ from tests.support.process import Process
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.release("procedures")
 def test_it_warns_without_a_leader_and_then_continues(tmp_path):
     archive = tmp_path / "wal"
     archive.mkdir()

@@ -38,7 +38,8 @@ runpy.run_path({str(BIN / "neumann")!r}, run_name="__main__")
     return sys.executable, "-c", script
 
 
-@pytest.mark.parametrize("lookup_s", [0, pytest.param(5, marks=pytest.mark.release("procedures"))])
+@pytest.mark.release("procedures")
+@pytest.mark.parametrize("lookup_s", [0, 5])
 async def test_a_leader_that_a_restored_member_refuses_does_not_serve(tmp_path, lookup_s):
     """The member closes the connection at each Raft message, which the simulation does not reproduce."""
     # ONE_LEADER prevents further elections: a successor would serve until its first probe.

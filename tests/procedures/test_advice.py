@@ -17,6 +17,7 @@ from tests.support.cluster import BIN, run
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.release("procedures")
 def test_the_advice_of_real_nodes_recovers_the_cluster(tmp_path: Path) -> None:
     with running_decoy(tmp_path, has_default_ports=False) as decoy:
         outcome = RealDeadEnd(seed=1, root=tmp_path, decoy=decoy).run()

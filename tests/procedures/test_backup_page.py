@@ -33,6 +33,7 @@ def wait_protected(cluster):
     cluster.wait_for(is_protected, "a verified backup", timeout_s=200)
 
 
+@pytest.mark.release("procedures")
 def test_the_commands(tmp_path):
     config = tomllib.loads(only_block("toml").replace("/mnt/backup", f"{tmp_path}/backup/backups/neumann"))
     site = Site(tmp_path, PAGE, config)

@@ -42,7 +42,7 @@ def test_any_node_takes_a_write_and_every_node_reads_it(cluster: Cluster) -> Non
             assert read.headers["ETag"] == f'"{response.body["revision"]}"'
 
 
-@pytest.mark.integration
+@pytest.mark.release("procedures")
 def test_killed_leader_loses_no_acknowledged_write_and_disks_end_equal(cluster: Cluster) -> None:
     writers = [Writer(f"w{number}", cluster.members) for number in range(WRITERS)]
     for writer in writers:

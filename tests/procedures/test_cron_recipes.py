@@ -69,6 +69,7 @@ def test_every_script_of_the_page_is_tested_here() -> None:
     assert {block.section for block in blocks(PAGE) if block.language == "bash"} == {*NODE_RECIPES, EXPIRY}
 
 
+@pytest.mark.release("procedures")
 def test_jobs_fail_without_harm_while_the_node_is_down(site: StandardToolsSite) -> None:
     site.cluster.stop()
     site.replaced["--wait 30"] = "--wait 0.1"
@@ -106,6 +107,7 @@ def test_a_job_fails_if_one_of_its_later_steps_does(site: StandardToolsSite) -> 
     assert site.run_recipe(EXPIRY, "backup").code == EXIT_CORRUPT
 
 
+@pytest.mark.release("procedures")
 def test_the_pause_of_an_operator_outlasts_the_job(site: StandardToolsSite) -> None:
     node = site.cluster["n1"]
     assert node.status()["paused"] is None

@@ -40,6 +40,7 @@ def configure(site, member):
     member.config.write_text(text)
 
 
+@pytest.mark.release("procedures")
 @pytest.mark.timeout(300)
 def test_three_nodes_with_encrypted_s3_backups(tmp_path, monkeypatch):
     site = Site(tmp_path, PAGE, {})

@@ -63,11 +63,15 @@ SETUPS = {
     ),
 }
 QUICK = ("aws",)
-"""The other setups run only in the release tier."""
+"""The other setups run only in the part `long`."""
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.release) for name in SETUPS]
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.release("procedures" if name in QUICK else "long"))
+        for name in SETUPS
+    ],
 )
 def test_archived_and_brought_back(
     name: str,

@@ -45,6 +45,7 @@ def site(tmp_path):
         yield site
 
 
+@pytest.mark.release("procedures")
 def test_the_procedure_frees_the_space_of_deleted_rows(site):
     cluster = site.cluster
     peers = {node.id: node.address for node in cluster.members}

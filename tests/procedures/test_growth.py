@@ -85,6 +85,7 @@ def follow(machines, block):
     return output
 
 
+@pytest.mark.release("procedures")
 @pytest.mark.timeout(300)
 def test_a_node_on_loopback_grows_to_three_machines_and_shrinks(machines, tmp_path):
     """Bug: no node could join, and the first one was DOWN after its restart."""

@@ -40,22 +40,23 @@ def read():
 PROMPT = "[y/N]"
 
 
-def condition(name, dns, unresolved=(), *, has_terminal=False, in_gate=False):
+def condition(name, dns, unresolved=(), *, has_terminal=False, is_common=False):
     """Return a test case. `unresolved` lists the peers whose names cannot be resolved.
 
-    Without `in_gate`, the case runs only in the release tier.
+    Without `is_common`, the case runs only in the part `long` of the release tier.
     """
-    return pytest.param(dns, unresolved, has_terminal, id=name, marks=() if in_gate else pytest.mark.release)
+    part = "procedures" if is_common else "long"
+    return pytest.param(dns, unresolved, has_terminal, id=name, marks=pytest.mark.release(part))
 
 
 CONDITIONS = [
     condition(
         "lookups are slow, and the first address drops packets",
         Dns((DROPS, NODES), delay_s=2.1),
-        in_gate=True,
+        is_common=True,
     ),
     condition(
-        "the names are unknown, at a prompt", Dns(ips=()), ["n1", "n3"], has_terminal=True, in_gate=True
+        "the names are unknown, at a prompt", Dns(ips=()), ["n1", "n3"], has_terminal=True, is_common=True
     ),
     condition("the names are unknown", Dns(ips=()), ["n1", "n3"]),
     condition("the first name server is down", Dns(servers=(DEAD, LIVE))),

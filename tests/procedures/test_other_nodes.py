@@ -91,6 +91,7 @@ def restore(member: Member, archive: Path) -> None:
     assert ended.code == 0, ended
 
 
+@pytest.mark.release("procedures")
 def test_a_member_of_the_old_timeline_comes_back(cluster: Cluster, archive: Path, tmp_path: Path) -> None:
     cluster.stop()
     old = tmp_path / "old"

@@ -75,13 +75,14 @@ def assert_safe(cluster, status, keys):
         assert [row["key"] for row in member.must_request("GET", "/kv/t")["rows"]] == keys
 
 
+@IN_RELEASE
 @pytest.mark.parametrize(
     ("emptied", "flags"),
     [
         pytest.param(["n3"], [], id="one of each"),
-        pytest.param([], [], id="old data", marks=IN_RELEASE),
-        pytest.param(["n2", "n3"], [], id="empty disks", marks=IN_RELEASE),
-        pytest.param(["n3"], ["--start-paused"], id="paused", marks=IN_RELEASE),
+        pytest.param([], [], id="old data"),
+        pytest.param(["n2", "n3"], [], id="empty disks"),
+        pytest.param(["n3"], ["--start-paused"], id="paused"),
     ],
 )
 def test_the_steps_of_a_restore_lead_to_safe(cluster, emptied, flags):

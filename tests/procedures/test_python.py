@@ -21,13 +21,14 @@ import neumann.sync
 from neumann.errors import ConditionFailed, NeumannError, TimelineChanged, WrongHistory
 from tests.support.cluster import Cluster, must
 from tests.support.pages import DOCS, blocks
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
 ROOT = DOCS.parent
 PRINTED_ADDRESSES = "h1:7878,h2:7878,h3:7878"
 TOPICS = ("python", "rows", "typed-tables", "transactions", "queues", "watches-and-locks", "sql")
-PAGES = [*(DOCS / f"guides/{topic}.md" for topic in TOPICS), ROOT / "README.md"]
+GUIDES = [DOCS / f"guides/{topic}.md" for topic in TOPICS]
 EXAMPLES = sorted(set((DOCS / "examples").glob("*.py")) - {DOCS / "examples/raft.py"})
 """Those that use a store. tests/raft/test_example.py runs the other one."""
 
@@ -75,7 +76,9 @@ async def test_a_watcher_and_a_reader_leave_a_leader_that_is_silent(cluster):
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize(
+    "page", [*in_release("procedures", GUIDES), ROOT / "README.md"], ids=lambda page: page.name
+)
 def test_the_blocks(page: Path, cluster: Cluster, tmp_path: Path) -> None:
     """A reader runs one block alone, or all of them in one directory, and then runs them again."""
     programs = [
@@ -182,6 +185,7 @@ async def test_every_acknowledged_increment_counts_once(cluster: Cluster) -> Non
     assert total > 50, "the clients made progress"
 
 
+@pytest.mark.release("procedures")
 def test_a_client_does_not_follow_a_restore(disposable_cluster: Cluster, tmp_path: Path) -> None:
     """A connected client refuses a restored cluster, and a different one. A new client works."""
     cluster = disposable_cluster

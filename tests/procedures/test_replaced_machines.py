@@ -19,7 +19,6 @@ import pytest
 from tests.support.cluster import Cluster, Member
 from tests.support.polling import wait_until
 from tests.support.repositories import created
-from tests.support.tiers import in_release
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
 PEERS_LINE = re.compile(r"peers = \[.*?\]")
@@ -103,6 +102,7 @@ def wait_for_peers_notes(cluster: Cluster, *node_ids: str) -> None:
     cluster.wait_for(holds, f"SAFE, with a note about {node_ids}")
 
 
+@pytest.mark.release("procedures")
 def test_a_restore(cluster: Cluster) -> None:
     n1, n4, n5 = cluster.members
     restore = "restore", "--until-name", "good"
@@ -161,6 +161,7 @@ def test_an_added_node_loses_its_disk_under_an_added_leader(cluster: Cluster) ->
     wait_safe(cluster, "after")
 
 
+@pytest.mark.release("procedures")
 def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) -> None:
     n1, n4, n5 = cluster.members
     wait_for_peers_notes(cluster, "n1", "n4", "n5")
@@ -185,9 +186,10 @@ def test_the_oldest_node_loses_its_disk_and_knows_no_member(cluster: Cluster) ->
     wait_for_peers_notes(cluster)
 
 
+@pytest.mark.release("procedures")
 @pytest.mark.parametrize(
     "node_id",
-    ["n1", *in_release("procedures", ["n4"])],
+    ["n1", "n4"],
 )
 def test_a_majority_is_lost(cluster: Cluster, node_id: str) -> None:
     survivor = cluster[node_id]

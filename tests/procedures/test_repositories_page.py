@@ -136,6 +136,7 @@ def test_a_plain_repository_gets_an_encrypted_copy(run_block, tmp_path, creation
         assert restored.get("cities", "berlin").value == "DE"
 
 
+@pytest.mark.release("procedures")
 def test_a_running_node_switches_to_the_encrypted_copy(run_block, tmp_path, monkeypatch):
     for key in ("LISTEN", "ADMIN_LISTEN"):  # These would override the node's own addresses.
         monkeypatch.delenv(f"NEUMANN_NODE__{key}")

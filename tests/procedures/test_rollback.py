@@ -19,7 +19,6 @@ from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, blocks
 from tests.support.repositories import created
 from tests.support.site import NODES, PageCommand, Site, dialogue
-from tests.support.tiers import in_release
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
@@ -178,8 +177,9 @@ def write_in_a_lost_segment(site):
     segment.unlink()
 
 
+@pytest.mark.release("procedures")
 @pytest.mark.parametrize("archiving", ["protect", "cp"])
-@pytest.mark.parametrize("nodes", [1, *in_release("procedures", [3])])
+@pytest.mark.parametrize("nodes", [1, 3])
 def test_a_restore_brings_back_what_the_comparison_shows(tmp_path, nodes, archiving):
     with contextlib.closing(Rollback(tmp_path, archiving, nodes)) as site:
         site.roll_back_after(one_write)

@@ -143,6 +143,7 @@ def test_a_compressed_archive(tmp_path: Path) -> None:
         assert json.loads(node.admin(*restore).out)["refusal"] is None
 
 
+@pytest.mark.release("procedures")
 @pytest.mark.timeout(300)
 def test_the_page(site: StandardToolsSite) -> None:
     site.cluster.start("--bootstrap")

@@ -30,6 +30,7 @@ def test_the_programs_print_what_their_comments_say(tmp_path):
         assert (ended.code, ended.out.splitlines()) == (0, expected), ended.err
 
 
+@pytest.mark.release("procedures")
 def test_the_commands_in_one_shell(tmp_path):
     # Turn the page into one script, which stops its background jobs when it ends.
     script = ["set -e", "trap 'kill $(jobs -p) 2>/dev/null || true; wait' EXIT"]

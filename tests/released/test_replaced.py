@@ -111,6 +111,7 @@ def test_a_node_without_a_leader_serves_stale_reads_up_to_its_last_commit(cluste
     assert cluster[node_id].stop() == 0
 
 
+@pytest.mark.release("upgrades")
 def test_the_cluster_continues_with_the_new_member_and_without_the_old_one(cluster, stored, tmp_path):
     n1, n2, n3, n4 = cluster.members
     for member in (n2, n4):  # They are a quorum only if n4 votes.

@@ -89,6 +89,7 @@ def assert_fits_a_phone(browser: Browser) -> None:
     browser.wait(f"document.documentElement.scrollWidth <= {PHONE_WIDTH}")
 
 
+@pytest.mark.release("procedures")
 def test_the_page_opens_on_the_writers_and_undoes_one(browser, store, tmp_path):
     db, url = store
     # The culprit, whose name is both HTML and shell code, deletes "lost". Another writer deletes "left".

@@ -292,7 +292,7 @@ async def test_to_another_host_and_to_a_store(
         await net.close()
 
 
-@pytest.mark.integration
+@pytest.mark.release("procedures")
 async def test_sigkill_at_random_moments_under_load(tmp_path: Path) -> None:
     """A receiver process is killed four times under load. Another then completes an intact archive."""
     async with node_and_receiver(tmp_path) as (node, receiving):

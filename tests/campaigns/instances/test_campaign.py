@@ -26,6 +26,7 @@ def test_the_rule_holds_while_history_files_expire():
     assert simulate(11).counts["expired history file"]
 
 
+@pytest.mark.release("campaigns")
 def test_a_seed_repeats_exactly():
     assert simulate(2).events == simulate(2).events
 

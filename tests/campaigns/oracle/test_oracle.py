@@ -34,6 +34,7 @@ def oracle() -> Iterator[Etcd]:
         yield running
 
 
+@pytest.mark.release("campaigns")
 def test_we_and_etcd_decide_alike(oracle: Etcd) -> None:
     report = Report()
     for seed in range(SCHEDULES):

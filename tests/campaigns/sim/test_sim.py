@@ -87,7 +87,7 @@ def test_a_seed_mixes_kinds() -> None:
     assert counts.keys() == KINDS.keys()
 
 
-@pytest.mark.integration
+@pytest.mark.release("campaigns")
 def test_the_same_seeds_give_the_same_output(tmp_path: Path) -> None:
     """The reports are equal byte for byte, with any hashing of strings and any number of processes."""
 

@@ -27,6 +27,7 @@ from tests.campaigns.sweeps.failing import sweep
 from tests.campaigns.sweeps.history import history
 from tests.campaigns.sweeps.site import LATER, NOW, Site, restore
 from tests.support.histories import SECOND, rows_in
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -172,7 +173,7 @@ def test_verification_of_a_corrupt_repository(site, lost):
     fail_each_call(site, verification(verify.CHECKSUMS), is_complete)
 
 
-@pytest.mark.parametrize("kind", ["directory", "bucket", "lost response"])
+@pytest.mark.parametrize("kind", [*in_release("campaigns", ["directory"]), "bucket", "lost response"])
 def test_copy(site):
     """`site.at_second()` is the target of the copy, which must end up with the source's contents."""
 

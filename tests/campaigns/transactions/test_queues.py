@@ -18,6 +18,7 @@ from tests.sim.checkers.violation import Violation
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.release("campaigns")
 def test_seeds_pass_and_repeat():
     reports = [queue_scenario.run(seed) for seed in range(3)]
 
