@@ -17,6 +17,7 @@ import pytest
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.errors import NotFound, Unavailable
+from neumann.format.names import CREATED
 from neumann.node.protection import log_files
 from neumann.remedy import free_repository
 from tests.campaigns.protection.scenario import new_key_file
@@ -78,13 +79,13 @@ async def test_intact_encrypted_parts_cause_no_seal(cluster, kind, tmp_path):
     assert (await cluster.request_status()).verdict == "SAFE"
 
 
-async def new_host_and_empty_directory(cluster):
-    """Return the only host with an empty disk, and an empty directory as its repository. It is still off."""
+async def new_host_and_new_repository(cluster):
+    """Return the only host with an empty disk, and a newly created repository. The host is still off."""
     await cluster.start(FILE_SYSTEM, backup_every=0)
     [host] = cluster.world.hosts
     await host.stop()
     host.disk = SimDisk()
-    cluster.world.storage.objects = {}
+    cluster.world.storage.objects = {CREATED: b"created"}
     return host
 
 
@@ -94,7 +95,7 @@ async def new_host_and_empty_directory(cluster):
 @simulated
 async def test_after_a_short_first_run_nothing_is_written_to_an_empty_mount_point(cluster, end, stored):
     """No segment gets into the repository, so the log never says that the archive has started."""
-    host = await new_host_and_empty_directory(cluster)
+    host = await new_host_and_new_repository(cluster)
     storage = cluster.world.storage
 
     # The first run stores only its history file, or also parts.
@@ -126,7 +127,7 @@ async def test_after_a_short_first_run_nothing_is_written_to_an_empty_mount_poin
 @simulated
 async def test_a_clean_stop_leaves_the_start_of_the_archive_in_the_log(cluster):
     """Only the log can tell other members, or a copy of the data directory, that the archive has started."""
-    host = await new_host_and_empty_directory(cluster)
+    host = await new_host_and_new_repository(cluster)
     cluster.world.storage.fail("put", "*.wal", times=4)
     await host.boot()
     while cluster.world.leader() is None or not cluster.keys(".part"):
