@@ -21,6 +21,7 @@ from typing import Any, cast
 import msgpack
 
 from neumann.backends.directory import DirectoryBackend
+from neumann.backends.router import Backends
 from neumann.backup.archive.push import push
 from neumann.env.files import read_file, write_new
 from neumann.env.interfaces import CommandEnd, Disk, DoneCallback, FileStat, ReadableFile
@@ -280,17 +281,18 @@ class SimJobs:
             return error_to_wire(StorageFailed(f"{function}: {error}")), None
 
 
-class Mounts:
-    """The node's disk and the shared one as one env.interfaces.Files: `shared_root` is on the latter."""
+class Mounts(Backends):
+    """The node's disk and the shared one as the `backends` of an Env: `shared_root` is on the latter."""
 
     def __init__(self, disk: Disk, shared: Disk, shared_root: str) -> None:
-        self._disk = disk
+        super().__init__(disk)
+        self.mount(DirectoryBackend(shared, shared_root))
         self._shared = shared
         self._shared_root = shared_root
 
     def of(self, path: str) -> Disk:
         """Return the disk on which this path is."""
-        return self._shared if path.startswith(self._shared_root) else self._disk
+        return self._shared if path.startswith(self._shared_root) else self.disk
 
     def open(self, path: str) -> ReadableFile:
         return self.of(path).open(path)

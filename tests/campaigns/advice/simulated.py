@@ -25,6 +25,7 @@ from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
+from neumann.backends.router import Backends
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.data_directory import swap
@@ -126,6 +127,7 @@ class DeadEnd:
     def __init__(self, seed: int) -> None:
         self.world = World(f"advice/{seed}", configure=_configure)
         self.world.network.sniffers.clear()  # These checkers do not expect such disasters.
+        Backends(self.world.shared).create_repository(SHARED_ROOT)
         self.random = self.world.random("advice")
         self.machines = {machine.name: machine for machine in self.world.machines}
 
