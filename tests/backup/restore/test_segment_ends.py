@@ -49,6 +49,25 @@ def restore_automatically(directory, location, key_file=""):
     return load_newest(RealDisk(), f"{directory}/store").history
 
 
+def test_a_probe_of_an_encrypted_directory_closes_its_files(source, tmp_path):
+    """Bug: the leader leaked a file descriptor for each segment whose end it read."""
+    location, key_file = str(tmp_path / "copy"), str(tmp_path / "key")
+    os.mkdir(location)
+    create_key_file(key_file)
+    with opened(str(source)) as (_, original), opened(location, key_file) as (_, target):
+        copy(original, target, lambda: 0)
+    parent = restore_automatically(tmp_path / "data", location, key_file).prefix(1)
+
+    with opened(location, key_file) as (_, repository):
+        descriptors = len(os.listdir("/dev/fd"))
+        probed = repository_probe.probe_repository(
+            repository, parent, NO_END, repository_probe.Findings(), {}
+        )
+
+        assert len(probed.cache.ends) >= SEGMENTS
+        assert len(os.listdir("/dev/fd")) <= descriptors
+
+
 @pytest.mark.parametrize("is_encrypted", [False, True])
 def test_the_node_confirms_the_log_of_a_copy(source, location, tmp_path, monkeypatch, is_encrypted):
     key_file = ""
