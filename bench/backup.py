@@ -35,7 +35,7 @@ from bench.harness.load import Load
 from bench.harness.measured import Measured, Round, print_round, progress
 from bench.harness.stage import OURS, Stage
 from tests.support import remotes
-from tests.support.cluster import BIN, Cluster, Member
+from tests.support.cluster import BIN, Cluster, Member, must
 from tests.support.repositories import created
 
 _ROWS = 1_000_000
@@ -85,8 +85,10 @@ def _transferred_bytes(
     cluster: Cluster, directory: Path, s3_environ: Mapping[str, str], rows: int
 ) -> dict[str, float]:
     """Back up to a directory and to S3, change 1 % of the rows, and back up to both again."""
-    directory.mkdir()
     repositories = {"directory": (str(directory), {}), "store": (f"s3://{remotes.BUCKET}/bench", s3_environ)}
+    for location, environ in repositories.values():
+        must([BIN / "neumann-admin", "repo-create", "--repo", location], environ)
+
     first_bytes = {
         kind: _back_up(cluster["n1"], location, environ) for kind, (location, environ) in repositories.items()
     }

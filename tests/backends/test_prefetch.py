@@ -6,6 +6,7 @@ order.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import time
@@ -152,14 +153,18 @@ def test_skipped_and_unannounced_files(ten_files: list[tuple[str, int]], tmp_pat
 
 
 def test_small_work_keeps_its_order_and_its_failures(ten_files: list[tuple[str, int]]) -> None:
+    def size_of(files, path):
+        with contextlib.closing(files.open(path)) as file:
+            return file.size()
+
     disk = SlowDisk()
     prefetcher = Prefetcher(disk, 4)
     paths = [path for path, _ in ten_files]
 
-    assert list(prefetcher.each(lambda files, path: files.open(path).size(), paths)) == [100] * 10
+    assert list(prefetcher.each(size_of, paths)) == [100] * 10
     assert disk.most_at_once == 4
 
-    results = prefetcher.each(lambda files, path: files.open(path).size(), [paths[0], "/nowhere", paths[1]])
+    results = prefetcher.each(size_of, [paths[0], "/nowhere", paths[1]])
     assert next(results) == 100
     with pytest.raises(FileNotFoundError):
         next(results)

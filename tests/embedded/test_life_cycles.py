@@ -121,7 +121,7 @@ write(handles[-1])
 def work():
     threading.main_thread().join()
     write(db)
-    os.makedirs(repository := SETTINGS.get("protect", "copy"), exist_ok=True)
+    neumann.Repository(repository := SETTINGS.get("protect", "copy")).create()
     db.backup(repository)
     write(db)
 

@@ -24,6 +24,8 @@ from tests.campaigns.instances.bucket import ROWS
 from tests.campaigns.instances.world import World
 from tests.sim.loop import SimLoop
 
+pytestmark = pytest.mark.integration
+
 
 def after_runs_on_two_machines(script):
     """Run `script(world, outdated, current, empty)`, whose last arguments are machines.
@@ -49,7 +51,6 @@ def after_runs_on_two_machines(script):
                     machine.exit()
 
 
-@pytest.mark.integration
 def test_a_slow_link_does_not_revive_an_outdated_directory():
     async def script(world, outdated, current, empty):
         instance = world.start(outdated)
@@ -60,7 +61,6 @@ def test_a_slow_link_does_not_revive_an_outdated_directory():
     after_runs_on_two_machines(script)
 
 
-@pytest.mark.integration
 def test_a_slow_link_does_not_refuse_a_current_directory():
     async def script(world, outdated, current, empty):
         instance = world.start(current)
@@ -71,7 +71,6 @@ def test_a_slow_link_does_not_refuse_a_current_directory():
     after_runs_on_two_machines(script)
 
 
-@pytest.mark.integration
 def test_a_silent_repository_refuses_the_start_but_not_one_without_restore_if_missing():
     """Bug: an outdated directory was served when the comparison had run out of time."""
 
@@ -84,7 +83,6 @@ def test_a_silent_repository_refuses_the_start_but_not_one_without_restore_if_mi
     after_runs_on_two_machines(script)
 
 
-@pytest.mark.integration
 @pytest.mark.parametrize("end", ["close", "upload_before_exit"])
 def test_overtime_covers_the_first_look_for_rivals(end, monkeypatch):
     """The search for other instances in the repository, the "rivals", takes longer than SHUTDOWN_S here."""
@@ -104,7 +102,6 @@ def test_overtime_covers_the_first_look_for_rivals(end, monkeypatch):
     after_runs_on_two_machines(script)
 
 
-@pytest.mark.integration
 def test_a_repository_that_hangs_from_the_start_gets_no_overtime():
     async def script(world, outdated, current, empty):
         instance = world.start(current)

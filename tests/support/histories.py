@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import weakref
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -210,6 +211,8 @@ class Cluster:
         disk.remove_tree(paths.wal)
         files = LogFiles(disk, paths.wal, history.cluster_id, history.timeline)
         log = Log.create(files, manifest.point, SEGMENT_BYTES)
+        if isinstance(disk, RealDisk):  # No test stops its cluster, so each one would leak a descriptor.
+            weakref.finalize(log, log._writer.close)
 
         path = f"{archive}/{names.history_name(history.timeline)}"
         write_new(disk, path, history_format.encode(history))
