@@ -119,8 +119,9 @@ class Usage:
         """Yield the terms with which a column, or an alias of it, is compared by size."""
         terms = self._terms
         mentions = self._mentions(column)
-        if any(terms[at - 2 : at] == [")", "as"] for at in mentions):
-            return  # The name stands for a computed column, as after CAST(key AS INTEGER) AS key.
+        # After CAST(key AS INTEGER) AS key, the name stands for that value, but only in an outer SELECT.
+        if len(self._positions["select"]) > 1 and any(terms[at - 2 : at] == [")", "as"] for at in mentions):
+            return
 
         selected = (at for at in mentions if terms[at - 1] != "(" and terms[at - 1] not in _ARITHMETIC)
         aliases = {terms[at + 2] for at in selected if terms[at + 1] == "as"}

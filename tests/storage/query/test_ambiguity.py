@@ -175,6 +175,19 @@ def test_other_uses_of_a_key_stay(sql, params, expected):
     assert rows_of(posts_with(IDS), sql, params) == expected
 
 
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT CAST(key AS NUMERIC) AS key FROM users WHERE key > 1",
+        "SELECT unixepoch(time) AS time FROM users WHERE time > 2000000000",
+    ],
+)
+def test_an_alias_does_not_hide_the_column_that_where_compares(sql):
+    """Bug: the alias ended the refusal, although WHERE still compared the column's text with the number."""
+    with pytest.raises(BadInput, match="compared with a number"):
+        rows_of(posts_with(IDS), sql)
+
+
 def numbered(keys):
     """Return a view whose table "t" has these keys."""
     return View({row_key("t", str(key)): (pack_value({"n": 1}), 1, 1) for key in keys}, (), ())
