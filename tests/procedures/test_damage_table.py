@@ -1,4 +1,4 @@
-"""A node with a corrupt file behaves as "Corruption on a node" in docs/reference/edge-cases.md says.
+"""A node with a corrupt file behaves as "Corruption on a node" in docs/internals/recovery.md says.
 
 Each test flips a bit in the files of a stopped node, and starts it. The node either recovers automatically,
 or prints a remedy, which the test runs as printed. tests/node covers the table's rows that a running node

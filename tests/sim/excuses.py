@@ -1,4 +1,4 @@
-"""Decides whether bit rot excuses a node's stop, or its refusal to start (docs/reference/edge-cases.md).
+"""Decides whether bit rot excuses a node's stop, or its refusal to start (docs/internals/recovery.md).
 
 world.py calls this, and fails the run if a node has no excuse. Only corruption that really happened counts.
 

@@ -1,4 +1,4 @@
-"""Flips bits on the disk of one machine ("bit rot"), wherever docs/reference/edge-cases.md has a rule for it.
+"""Flips bits on the disk of one machine ("bit rot"), wherever docs/internals/recovery.md has a rule for it.
 
 faults.py and the advice campaign use this. repairing.py decides when everything is intact again, and
 excuses.py what a node may do until then. Only one machine at a time has corruption, so that a majority has
