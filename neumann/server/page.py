@@ -14,26 +14,34 @@ from base64 import b64encode
 from hashlib import sha256
 from importlib.resources import files
 
+from neumann.config import Config
 from neumann.node.admin.inputs import Inputs
-from neumann.remedy import admin_command, another_node, current_flags
+from neumann.node.node import Node
+from neumann.remedy import NodeFlags, admin_command, another_node, current_flags, using_flags
 from neumann.server.http import Response
 from neumann.server.request import Request
 from neumann.server.routes import HTML, route
 
-_SCRIPTS = ("common.js", "timeline.js", "data.js", "changes.js", "writers.js", "queues.js", "overview.js")
+_SCRIPTS = (
+    *("common.js", "commands.js", "tuple_keys.js", "place.js"),
+    *("grid.js", "data.js"),
+    *("changes.js", "chart.js", "writers.js"),
+    *("timeline.js", "queues.js", "overview.js"),
+    "main.js",
+)
 """These files are concatenated in this order into one JavaScript module, so they share one scope."""
 _COMMANDS_OF_SCRIPTS = ("backup", "jobs", "restore", "revert")
 """The commands that the scripts build with `adminCommand`."""
 
 
 class PageRoutes:
-    """Serves the console, assembled once, with a policy that allows only its own script and style."""
+    """Serves the console, with a policy that allows only its own script and style."""
 
-    def __init__(self) -> None:
+    def __init__(self, node: Node) -> None:
+        self._node = node
         style, script = _read("style.css"), "".join(map(_read, _SCRIPTS))
-        parts = {"style": style, "scripts": script, **_command_parts()}
-        page = re.sub(r"/\* (\w+) \*/", lambda marker: parts[marker[1]], _read("index.html"))
-        self._document = page.encode()
+        self._template = _read("index.html")
+        self._parts = {"style": style, "scripts": script}
         self._policy = (
             f"default-src 'none'; style-src {_hash_of(style)}; script-src {_hash_of(script)}; "
             "connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
@@ -45,19 +53,43 @@ class PageRoutes:
 
         It has the status, recovery timeline, backups, and read-only views of data and changes.
         """
+        # A reload can turn on tokens or TLS, which changes the options of the commands.
+        config = self._node.config
+        with using_flags(config.node_flags):
+            parts = self._parts | _command_parts(config)
+        page = re.sub(r"/\* (\w+) \*/", lambda marker: parts[marker[1]], self._template)
+
         headers = {"Content-Security-Policy": self._policy}
-        return Response(self._document, "text/html; charset=utf-8", headers=headers)
+        return Response(page.encode(), "text/html; charset=utf-8", headers=headers)
 
 
-def _command_parts() -> dict[str, str]:
+def _command_parts(config: Config) -> dict[str, str]:
     """Return the markup for each marker in index.html that stands for a command or its options."""
     flags = current_flags().public()
+    calling = flags._replace(token_file="TOKEN_FILE") if _needs_token_option(config, flags) else flags
+    options = {name: calling.options_for(name) for name in _COMMANDS_OF_SCRIPTS}
+    options["restore"] = flags.options_for("restore")  # The nodes are stopped, so it needs no token.
+
     texts = {
-        "options": json.dumps({name: flags.options_for(name) for name in _COMMANDS_OF_SCRIPTS}),
+        "options": json.dumps(options),
         "rejoin": admin_command("rejoin", on=another_node()),
-        "status": admin_command("status", on=flags),
+        "status": admin_command("status", on=calling),
     }
     return {marker: html.escape(text) for marker, text in texts.items()}
+
+
+def _needs_token_option(config: Config, flags: NodeFlags) -> bool:
+    """Return whether a command with these flags finds no credential, although the node requires a token.
+
+    A `tokens_file` has only hashes, so a command cannot take its token from there.
+    """
+    security = config.security
+    if not security.tokens_file or security.token_file or flags.socket_dir:
+        return False
+
+    # Over TLS, a command presents the node's certificate, if it finds [security] without an option.
+    has_certificate = security.tls in ("prefer", "require") and not flags.ca_file
+    return not has_certificate
 
 
 def _read(name: str) -> str:

@@ -94,6 +94,14 @@ class Browser:
         """Show this page."""
         self._request("POST", "/url", {"url": url})
 
+    def reload(self) -> None:
+        """Press the browser's button Reload."""
+        self._request("POST", "/refresh", {})
+
+    def back(self) -> None:
+        """Press the browser's button Back."""
+        self._request("POST", "/back", {})
+
     @contextmanager
     def hidden(self) -> Iterator[None]:
         """Minimize the window, which hides the page as a switch to another tab does."""
@@ -157,6 +165,11 @@ class Browser:
     def type(self, selector: str, text: str) -> None:
         """Type into an element. "\\ue007" is Enter."""
         self._request("POST", f"/element/{self._find(selector)}/value", {"text": text})
+
+    def press(self, keys: str) -> None:
+        """Press keys, which go to the element that has the focus."""
+        strokes = [{"type": kind, "value": key} for key in keys for kind in ("keyDown", "keyUp")]
+        self._request("POST", "/actions", {"actions": [{"type": "key", "id": "keys", "actions": strokes}]})
 
     def look(self, path: Path, width: int = 1200, height: int = 900, *, dark: bool = False) -> None:
         """Save a screenshot of the page, at this size and in the light or dark color scheme."""

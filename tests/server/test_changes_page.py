@@ -214,6 +214,55 @@ def test_a_range_gives_the_command_that_brings_back_an_emptied_table(browser, st
     browser.click("#zoom-out")
     assert wait_for_text(browser, "changes-total") == total_of_whole_range
 
+    # Back returns to the zoomed range.
+    browser.back()
+    browser.wait("groups.checkVisibility() && groups.rows.length == 1")
+    assert "deleted" in wait_for_text(browser, "groups")
+
+
+def test_back_a_reload_and_a_link_keep_the_writer_and_the_group(browser, store):
+    """Bug: Back left the console, and a reload showed the list of writers."""
+    db, url = store
+    key = neumann.key("ann", 1234567890123)
+    with neumann.sync.open(db.transport.inner.config.node.data_dir, writer="reprice.py") as script:
+        script.put("offers", key, {"total": 1})
+        script.put("offers", key, {"total": 0})
+    db.wait_protected()
+
+    # Select the writer. Its button disappears, and the focus stays in the tab.
+    open_page(browser, url)
+    choose(browser, "writer", "reprice.py (run ")
+    command_of_writer = wait_for_text(browser, "revert-command")
+    assert browser.run("return document.activeElement.id") == "changes-title"
+    [label] = re.findall(r"reprice.py \(run \d+\)", wait_for_text(browser, "selection-title"))
+
+    # A reload keeps a selected group.
+    select_group(browser, "updated")
+    command_of_group = wait_for_text(browser, "revert-command")
+    assert command_of_group != command_of_writer
+    link = browser.run("return location.href")
+    browser.reload()
+    assert wait_for_text(browser, "revert-command") == command_of_group
+
+    # On a phone, the sample's tuple key has its number on one line.
+    assert_fits_a_phone(browser)
+    assert browser.run("return samples.rows[0].cells[0].innerText") == 'offers/["ann", 1234567890123]'
+    assert browser.run("return document.querySelector('#samples .digits').offsetHeight") < 2 * 14
+
+    # Back leads to the writer, and then to the list, whose label the form accepts.
+    browser.back()
+    browser.until(lambda: wait_for_text(browser, "revert-command") == command_of_writer)
+    browser.back()
+    browser.wait("writers.checkVisibility()")
+    browser.type("#changes-writer", label + ENTER)
+    browser.wait("revert.checkVisibility()")
+    assert wait_for_text(browser, "revert-command") == command_of_writer
+
+    # A link to a group that is gone does not offer the wider command of the writer instead.
+    open_page(browser, f"{link}-gone")
+    browser.wait("groups.checkVisibility()")
+    assert not browser.run("return revert.checkVisibility()")
+
 
 def test_stored_text_stays_text_in_the_page_and_in_the_shell(browser, store, tmp_path):
     db, url = store

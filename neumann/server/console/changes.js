@@ -5,7 +5,10 @@
 // the bars of the chart. Its *groups* are sets of similar changes. Each bucket and group covers the log after its
 // index `since`, up to `until`.
 //
-// The user selects a group or drags over buckets, and then sees sample rows and the command.
+// The user selects a group or drags over buckets (chart.js), and then sees sample rows and the command.
+//
+// The tab's place (place.js) has the selected `group` and the *scope*, which decides what is requested: the `table`,
+// `writer` and `field`, the form's `range` with its `since` and `until`, and the `zoom`, which is a range of indexes.
 
 const KINDS = ["updated", "inserted", "expired", "restored", "deleted"]; // stacked from the bottom
 const NOT_REVERTED = {
@@ -13,18 +16,18 @@ const NOT_REVERTED = {
   restored: "A restore made these changes. To undo it, revert the diff from a time before the restore.",
 };
 const NO_COMMAND = "A command cannot contain these names. Use db.revert in Python.";
-const PLOT = { left: 52, right: 14, top: 10, floor: 160, barMax: 48, barMin: 2 }; // pixels
 const GROUP_FIELDS_SHOWN = 4;
 const LAG_NOTED_S = 5;
 const PROGRESS_MS = 1000;
+const DEFAULT_RANGE = byId("changes-range").querySelector("[selected]").value;
 
-let zooms = []; // summaries: the one that was requested, then each range that was zoomed into
+let zooms = []; // summaries with their `scope`: the one that was requested, then each range that was zoomed into
 let selection = null; // { first, last } are bucket numbers; a group also has `group`
-let dragStart = null; // the bucket in which the current drag began
 let summaryRequest = null; // the AbortController of the latest request
 
 const shownSummary = () => zooms.at(-1);
-const withoutFractions = (text) => text.replace(/(T\d\d:\d\d:\d\d)\.\d+Z/g, "$1Z");
+// Shortens the times in a text, except in its commands.
+const withoutFractions = (text) => text.replace(/(?<!neumann-admin .*)(T\d\d:\d\d:\d\d)\.\d+Z/g, "$1Z");
 const changesIn = (buckets, kinds = KINDS) =>
   buckets.reduce((sum, { counts }) => kinds.reduce((more, kind) => more + (counts[kind] ?? 0), sum), 0);
 const tableCell = (className, ...content) => element("td", { className }, ...content);
@@ -81,7 +84,7 @@ async function requestSummary(query, note) {
   } catch (error) {
     if (controller.signal.aborted) return null;
     note.className = "trouble";
-    setText(note, `The changes cannot be shown: ${visible(error.message)}`);
+    setText(note, `The changes cannot be shown: ${visibleLines(error.message)}`);
     return null;
   } finally {
     clearInterval(polling);
@@ -89,17 +92,11 @@ async function requestSummary(query, note) {
   }
 }
 
-// Requests and shows a summary for the form's time range. Without a table and a writer, it lists the writers.
-async function openChanges(table, writer, field = "") {
-  const isCustom = !byId("changes-range").value;
-  const since = (isCustom ? byId("changes-since") : byId("changes-range")).value.trim();
-  const until = isCustom ? byId("changes-until").value.trim() : "";
-
-  byId("changes-table").value = table;
-  byId("changes-writer").value = writer;
-  byId("changes-field").value = field;
-  byId("all-writers").hidden = !table && !writer;
-  setText(byId("changes-title"), table || writer ? "Changes" : "Writers");
+// Requests and shows the summary of a scope, with a group selected. Without a table and a writer, it lists the writers.
+async function loadSummary(scope, group) {
+  const { table, writer, field, range, zoom } = scope;
+  const bounds = range === "between" ? [scope.since, scope.until] : [range || DEFAULT_RANGE];
+  const [since, until = ""] = zoom ? zoom.split("-") : bounds;
   showWriters(null);
   showZooms([]);
 
@@ -116,28 +113,75 @@ async function openChanges(table, writer, field = "") {
     );
   }
   if (summary.writers) showWriters(summary);
-  else showZooms([summary]);
+  else showZooms([{ ...summary, scope }], group);
 }
 
-// Opens the tab. The table name is free text, because a table that has lost all its rows is not listed.
-async function showChanges() {
-  drawChart();
-  if (!shownSummary()) openChanges("", "");
+// The table name is free text, because a table that has lost all its rows is not listed.
+async function suggestTables() {
   const { tables } = await request("/kv").catch(() => ({ tables: [] })); // they are only suggestions
   byId("table-names").replaceChildren(
     ...tables.filter((name) => !INTERNAL_TABLE.test(name)).map((name) => new Option(name)),
   );
 }
 
+// --- the place -----------------------------------------------------------------------------------
+
+// Returns the scope of a place, with all its parameters in a fixed order, so that equal scopes have equal links.
+function scopeOf({ table = "", writer = "", field = "", range = "", since = "", until = "", zoom = "" }) {
+  const isOffered = [...byId("changes-range").options].some(({ value }) => value === range);
+  const bounds = range === "between" ? { since, until } : { since: "", until: "" };
+  const chosenRange = isOffered && range !== DEFAULT_RANGE ? range : "";
+  return { view: "changes", table, writer, field, range: chosenRange, ...bounds, zoom };
+}
+
+// Returns a short name by which a link finds a group again, even if the group has grown or the list has another order.
+function groupId({ since, table, writer, kind, fields, usual, includes_others: includesOthers }) {
+  const traits = JSON.stringify([table, writer, kind, fields, includesOthers, shownSummary().field && usual]);
+  const hash = [...traits].reduce((sum, character) => (Math.imul(sum, 31) + character.codePointAt(0)) >>> 0, 0);
+  return `${since}-${hash.toString(36)}`;
+}
+
+// Shows a place. A summary that is still among the zoom levels is not requested again.
+function showChanges(place, isNewView) {
+  const scope = scopeOf(place);
+  const hadFocus = byId("changes-view").contains(document.activeElement);
+  fillForm(scope);
+  if (isNewView) suggestTables();
+
+  const level = zooms.findIndex((summary) => linkTo(summary.scope) === linkTo(scope));
+  if (level >= 0) showZooms(zooms.slice(0, level + 1), place.group);
+  else loadSummary(scope, place.group);
+
+  // The button that has led here may be gone.
+  const focused = document.activeElement;
+  if (hadFocus && (focused === document.body || focused.closest("[hidden]"))) byId("changes-title").focus();
+}
+
+function fillForm(scope) {
+  const { table, writer, range } = scope;
+  for (const name of ["table", "writer", "field", "since", "until"]) byId(`changes-${name}`).value = scope[name];
+  byId("changes-range").value = range || DEFAULT_RANGE;
+  byId("changes-bounds").hidden = range !== "between";
+  byId("all-writers").hidden = !table && !writer;
+  setText(byId("changes-title"), table || writer ? "Changes" : "Writers");
+}
+
+// Goes to the changes in the form's time range, and requests them afresh.
+function openChanges(table, writer, field = "") {
+  const [range, since, until] = ["range", "since", "until"].map((name) => byId(`changes-${name}`).value.trim());
+  zooms = [];
+  goTo(scopeOf({ table, writer, field, range, since, until }));
+}
+
 // --- the summary ---------------------------------------------------------------------------------
 
-// Replaces the stack of zoom levels, and shows its last summary.
-function showZooms(summaries) {
+// Replaces the stack of zoom levels, and shows its last summary. `selectedId` is the id of a group, if one is selected.
+function showZooms(summaries, selectedId) {
   zooms = summaries;
   setSelection(null);
   const summary = shownSummary();
   byId("chart-area").hidden = byId("groups-card").hidden = byId("selection-card").hidden = !summary?.changes;
-  byId("zoom-out").hidden = zooms.length < 2;
+  byId("zoom-out").hidden = !summary?.scope.zoom;
   setText(byId("changes-total"), summary ? totalText(summary) : "");
   showNotes(summary?.notes ?? []);
   if (!summary?.changes) return;
@@ -151,7 +195,12 @@ function showZooms(summaries) {
   byId("groups").replaceChildren(...groups.map(groupRow));
   setText(byId("groups-title"), field ? `New values of ${visible(field)}` : "Largest groups");
   byId("groups-note").replaceChildren(...groupNotes(summary).map((content) => element("p", {}, ...content)));
-  if (summary.writer && !field) selectWriter();
+
+  // A link to a group that is gone selects nothing, because the command for the whole writer would revert more.
+  const group = groups.find((each) => groupId(each) === selectedId);
+  if (selectedId && !group) showNotes([...summary.notes, "the group that this link names is not in this list"]);
+  if (group) selectGroup(group);
+  else if (summary.writer && !field && !selectedId) selectWriter();
   else drawChart();
 }
 
@@ -175,7 +224,7 @@ const fieldButtons = (table, fields) => fields.flatMap((field) => [", ", fieldBu
 function showNotes(notes) {
   updateChildren(
     byId("changes-notes"),
-    notes.map((note) => element("li", {}, `Note: ${visible(withoutFractions(note))}`)),
+    notes.map((note) => element("li", {}, `Note: ${visibleLines(withoutFractions(note))}`)),
   );
 }
 
@@ -194,7 +243,7 @@ function totalText(summary) {
   const found = changes
     ? `${plural(changes, "change")}${scopeText(summary)}, ${period(buckets[0].start_time, buckets.at(-1).end_time)}.`
     : `No changes${scopeText(summary)} were found in this range.`;
-  return zooms.length === 1 ? `${found} ${readUpTo(until)}` : found;
+  return summary.scope.zoom ? found : `${found} ${readUpTo(until)}`;
 }
 
 // Returns a group's title, such as "updated total → 0, status".
@@ -212,9 +261,13 @@ function groupTitle({ kind, fields, usual, is_period: isPeriod }) {
 function groupRow(group) {
   const title = groupTitle(group);
   const origin = scopeText({ table: shownSummary().table ? "" : group.table, writer: exactWriter(group.writer ?? "") });
+  const onclick = () => {
+    notePlace({ ...shownSummary().scope, group: groupId(group) });
+    selectGroup(group);
+  };
   const row = element(
     "tr",
-    { onclick: () => selectGroup(group) },
+    { onclick },
     tableCell(
       "change",
       element("button", { type: "button", title }, swatch(group.kind), title),
@@ -298,7 +351,7 @@ function splitWarning(tables) {
 
 // Selects the buckets `first` to `last`, and requests their summary, for its samples and for zooming in.
 async function selectRange(first, last) {
-  const { table, writer, field, buckets: all } = shownSummary();
+  const { table, writer, field, scope: outer, buckets: all } = shownSummary();
   const buckets = all.slice(first, last + 1);
   const filled = buckets.filter((bucket) => changesIn([bucket]));
   setSelection({ first, last });
@@ -330,7 +383,10 @@ async function selectRange(first, last) {
   setText(byId("selection-warning"), `${warning} ${splitWarning(others)}`.trim());
   showSamples(summary.samples, summary.changes);
   byId("zoom-in").hidden = false;
-  byId("zoom-in").onclick = () => showZooms([...zooms, summary]);
+  byId("zoom-in").onclick = () => {
+    zooms.push({ ...summary, scope: { ...outer, zoom: `${since}-${until}` } });
+    goTo(shownSummary().scope);
+  };
 }
 
 // Shows the revert command with these options, or hides it if there are none.
@@ -341,6 +397,7 @@ function showRevert(options) {
   byId("revert").hidden = !options.length || hasNul;
   const parts = words.flatMap((word) => [" ", element("span", {}, quoted(word))]); // no line break inside an option
   byId("revert-command").replaceChildren(...(byId("revert").hidden ? [] : parts.slice(1)));
+  setText(byId("revert-token"), tokenAdvice("revert", "write"));
 }
 
 // Renders one difference of a sample row, as "field: before → after".
@@ -367,135 +424,38 @@ function sampleChange({ table, kind, differences, omitted_differences: omitted, 
   return element("div", {}, ...differences.map((each) => differenceLine(table, kind, each)), ...remarks);
 }
 
+// Renders the key of a sample row. A line may break anywhere in it, except within a number.
+function sampleKey({ table, key }) {
+  const name = shownSummary().table ? keyText(key) : `${table}/${keyText(key)}`;
+  const parts = cellText(name)
+    .split(/(\d{1,20})/)
+    .map((part, n) => (n % 2 ? element("span", { className: "digits" }, part) : part));
+  return element("span", { title: visible(name) }, ...parts);
+}
+
 function showSamples(samples, total) {
   byId("samples-table").hidden = !samples.length;
   setText(
     byId("samples-title"),
     samples.length < total ? `Change (${samples.length} of ${formatCount(total)})` : "Change",
   );
-  const name = ({ table, key }) => cellText(shownSummary().table ? key : `${table}/${key}`);
   fillTable(
     byId("samples"),
     samples.map((sample) => [
-      [name(sample), "mono key"],
+      [sampleKey(sample), "mono key"],
       [sampleChange(sample), "mono"],
       [clockTime(sample.time), "number spare"],
     ]),
   );
 }
 
-// --- the chart -----------------------------------------------------------------------------------
-
-// The smallest of 2, 4, 6, 8, 10, 20, 40, … that is at least `most`, so that its half is a round number too.
-function axisTop(most) {
-  const unit = 10 ** Math.floor(Math.log10(Math.max(1, most - 1)));
-  return 2 * unit * Math.ceil(most / (2 * unit));
-}
-
-const bucketWidth = () => (byId("chart").clientWidth - PLOT.left - PLOT.right) / shownSummary().buckets.length;
-
-function bucketAt({ clientX }) {
-  const number = Math.floor((clientX - byId("chart").getBoundingClientRect().left - PLOT.left) / bucketWidth());
-  return Math.max(0, Math.min(number, shownSummary().buckets.length - 1));
-}
-
-// Even one change gets a visible bar: a few deletes must not vanish beside many updates.
-function drawBar(bucket, number, perChange) {
-  const step = bucketWidth();
-  const width = Math.min(PLOT.barMax, step > 4 ? step - 1.5 : step);
-  const x = PLOT.left + (number + 0.5) * step - width / 2;
-  const kinds = KINDS.filter((kind) => bucket.counts[kind]);
-  const isSelected = (kind) =>
-    selection.first <= number && number <= selection.last && kind === (selection.group?.kind ?? kind);
-  const title = [
-    period(bucket.start_time, bucket.end_time),
-    ...kinds.map((kind) => `${formatCount(bucket.counts[kind])} ${kind}`),
-  ];
-  const bar = svg("g", { class: "bar" }, svg("title", {}, title.join("\n")));
-
-  let y = PLOT.floor;
-  for (const kind of kinds) {
-    const height = Math.max(PLOT.barMin, bucket.counts[kind] * perChange);
-    y -= height;
-    bar.append(svg("rect", { class: !selection || isSelected(kind) ? kind : `${kind} dimmed`, x, y, width, height }));
-  }
-  return bar;
-}
-
-function drawChart() {
-  const width = byId("chart").clientWidth;
-  const buckets = shownSummary()?.buckets;
-  if (!width || !buckets?.length) return;
-  const { left, right, top, floor } = PLOT;
-  const most = axisTop(Math.max(...buckets.map((bucket) => changesIn([bucket]))));
-  const from = toMillis(buckets[0].start_time);
-  const to = Math.max(from + 1, toMillis(buckets.at(-1).end_time));
-  const x = (time) => Math.round(left + ((time - from) / (to - from)) * (width - left - right));
-
-  const drawn = [...ticks({ from, to, width, x }, floor)];
-  for (const share of [0, 0.5, 1]) {
-    const y = floor - share * (floor - top);
-    drawn.push(
-      svg("path", { class: "tick", d: `M${left} ${y}H${width - right}` }),
-      svg(
-        "text",
-        { x: left - 8, y: y + 4, "text-anchor": "end" },
-        (share * most).toLocaleString("en", { notation: "compact" }),
-      ),
-    );
-  }
-
-  if (selection?.first >= 0) {
-    const step = bucketWidth();
-    const { first, last } = selection;
-    drawn.push(
-      svg("rect", { class: "band", x: left + first * step, y: 1, width: (last - first + 1) * step, height: floor }),
-    );
-  }
-  drawn.push(...buckets.map((bucket, number) => drawBar(bucket, number, (floor - top) / most)));
-  byId("chart").replaceChildren(...drawn);
-
-  const each = (to - from) / buckets.length;
-  setText(
-    byId("bar-span"),
-    each < 1 ? "" : `One bar is ${each < 1000 ? `${Math.round(each)} ms` : `about ${duration(each)}`}.`,
-  );
-}
-
-function draggedBuckets(event) {
-  const end = bucketAt(event);
-  return { first: Math.min(dragStart, end), last: Math.max(dragStart, end) };
-}
-
-byId("chart").onpointerdown = (event) => {
-  if (event.button !== 0) return;
-  dragStart = bucketAt(event);
-  byId("chart").setPointerCapture(event.pointerId);
-};
-byId("chart").onpointermove = (event) => {
-  if (dragStart === null) return;
-  setSelection(null);
-  selection = draggedBuckets(event);
-  drawChart();
-};
-byId("chart").onpointerup = (event) => {
-  if (dragStart === null) return;
-  const { first, last } = draggedBuckets(event);
-  dragStart = null;
-  selectRange(first, last);
-};
-byId("chart").onpointercancel = () => {
-  dragStart = null;
-  setSelection(null);
-};
 byId("changes-form").onsubmit = (event) => {
   event.preventDefault();
-  openChanges(byId("changes-table").value, byId("changes-writer").value, byId("changes-field").value);
+  openChanges(byId("changes-table").value, writerOfLabel(byId("changes-writer").value), byId("changes-field").value);
 };
 byId("changes-range").onchange = ({ target }) => {
-  byId("changes-bounds").hidden = Boolean(target.value);
-  if (target.value) byId("changes-form").requestSubmit();
+  byId("changes-bounds").hidden = target.value !== "between";
+  if (target.value !== "between") byId("changes-form").requestSubmit();
 };
 byId("all-writers").onclick = () => openChanges("", "");
-byId("zoom-out").onclick = () => showZooms(zooms.slice(0, -1));
-addEventListener("resize", drawChart);
+byId("zoom-out").onclick = () => goTo(zooms.at(-2)?.scope ?? { ...shownSummary().scope, zoom: "" });

@@ -11,6 +11,7 @@ const UNITS = [
   [1000, "s"],
 ];
 const INVISIBLE = /[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]/g;
+const SQL_DRAFT = "neumann-sql"; // the key in sessionStorage under which data.js keeps the typed query
 
 let token = sessionStorage.getItem("neumann-token") ?? "";
 let hasLoaded = false; // whether any request of this page has succeeded
@@ -30,33 +31,8 @@ const ago = (time) => `${duration(now - toMillis(time))} ago`;
 const escaped = (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`;
 // Escapes control characters, which would hide or reorder the text that follows them.
 const visible = (text) => text.replace(INVISIBLE, (found) => (found === "\n" ? "\\n" : escaped(found)));
-
-// Quotes one word of a shell command. Control characters become escapes, because a terminal would act on them when they
-// are pasted.
-function quoted(word) {
-  if (/^(?!=)[\w@%+=:,./-]+$/.test(word)) return word; // zsh expands a leading =
-  if (word.search(INVISIBLE) < 0) return `'${word.replaceAll("'", `'\\''`)}'`;
-  const octal = (text) =>
-    [...new TextEncoder().encode(text)].map((byte) => `\\${byte.toString(8).padStart(3, "0")}`).join("");
-  return `$'${word.replace(/['\\!]/g, octal).replace(INVISIBLE, octal)}'`;
-}
-
-// Returns the words of a command for this node: `words`, and then the options that name its store. page.py has put those
-// into the page, with placeholders for what only a signed-in user may know.
-function adminWords(name, ...words) {
-  const options = JSON.parse(byId("command-options").content)[name];
-  const known = {
-    "--repo": name === "restore" ? "" : (listing?.repo ?? options["--repo"]), // a restore has it among its `words`
-    "--encryption-key-file": status.encryption_key_file,
-  };
-  const added = Object.entries(options).map(([option, value]) => [option, value && (known[option] ?? value)]);
-  return ["neumann-admin", name, ...words, ...added.filter(([, value]) => value).flat()];
-}
-
-const adminCommand = (...words) =>
-  adminWords(...words)
-    .map(quoted)
-    .join(" ");
+// As `visible`, but keeps the line breaks, as a message needs that has a command on a line of its own.
+const visibleLines = (text) => text.split("\n").map(visible).join("\n");
 
 // Formats milliseconds in the largest unit that fits, such as "3 min".
 function duration(time) {
@@ -104,10 +80,12 @@ function fillTable(body, rows) {
   );
 }
 
-// Forgets all that the page has loaded, so that the next person to sign in does not see it. The new page is refused too,
-// and asks for a token.
+// Forgets all that the page has loaded, so that the next person to sign in does not see it. The new page has no valid
+// token either, and asks for one.
 function forgetLoadedData() {
   if (!hasLoaded) return;
+  sessionStorage.removeItem(SQL_DRAFT);
+  history.replaceState(null, "", linkTo({ view: currentPlace().view })); // a place has names, keys and queries
   document.body.replaceChildren(); // the reload may take a while
   location.reload();
 }
@@ -130,17 +108,3 @@ async function request(path, body, reviver, signal) {
   const message = [result.error, result.remedy].filter(Boolean).join("; ") || `HTTP status ${response.status}`;
   throw Object.assign(new Error(message), { status: response.status, body: result });
 }
-
-// A Copy button copies the text of the element before it.
-// The clipboard API exists only on HTTPS and localhost; copying a selection works everywhere.
-document.addEventListener("click", async ({ target }) => {
-  if (!target.matches(".copy")) return;
-  const source = target.previousElementSibling;
-  getSelection().selectAllChildren(source);
-  const isCopied = await navigator.clipboard?.writeText(source.textContent).then(
-    () => true,
-    () => false,
-  );
-  target.textContent = isCopied || document.execCommand("copy") ? "Copied" : "Press Ctrl+C";
-  setTimeout(() => setText(target, "Copy"), 2000);
-});

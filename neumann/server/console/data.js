@@ -1,199 +1,218 @@
-// The Data tab: a read-only view of tables, rows and SQL results. It uses the helpers of common.js.
+// The Data tab: a read-only view of tables, rows and SQL results. The node enforces the token's role.
 //
-// One grid shows either a page of a table or the result of a query. The node enforces the token's role.
+// The grid (grid.js) shows either the result of a query or a page of a table. So the tab's place (place.js) has either
+// `sql`, or a `table` with a `prefix`, the number of the `page`, and the key at which that page `start`s.
 
 const PAGE_ROWS = 50;
 const SQL_ROWS_SHOWN = 500;
-const CELL_CHARS = 200;
-const FIELDS_SHOWN = 20;
 const INTERNAL_TABLE = /^(locks$|neumann_(expiry$|lock_queue$|jobs_))/; // as in format/command.py
-const TAGGED_VALUE = /^\$(bytes|map|float|ext)$/; // types that JSON lacks (format/values.py)
 
-let scan = null; // { table, prefix, cursors }: the last cursor starts the page that is shown
-let latestRead = 0; // numbers the reads, so that an outdated response is ignored
+let latestRead = null; // the promise of the latest read, so that an outdated response is ignored
+let shownLink = ""; // the URL of the place that the grid shows
+let pageTurns = Promise.resolve(); // resolves when all presses of Previous and Next have been handled
+const retries = new Map(); // for "tables" and "rows", the function that repeats what an outage has interrupted
 
-// A JSON.parse reviver that keeps numbers as they were sent. JavaScript would round an integer above 2^53, and show 5.0
-// as 5.
-const exactNumbers = (key, value, context) =>
-  typeof value === "number" && context && context.source !== `${value}` ? JSON.rawJSON(context.source) : value;
-const isNumber = (value) => typeof value === "number" || JSON.isRawJSON?.(value);
+// Tells whether a request has failed because the node, or the proxy before it, could not serve at that moment.
+const isOutage = (error) => error instanceof TypeError || [502, 503, 504].includes(error.status);
 
-// Converts one part of a tuple key (format/tuple_keys.py) to JSON, or returns null if it is not such a part. The prefix
-// gives the type: s is a string, u a UUID, t a time, and i an integer.
-function tuplePartJson(part) {
-  const text = part.slice(2);
-  if (/^s:([^\x00-,]|,[01][\da-f]|,2[\da-c])*$/.test(part)) {
-    return JSON.stringify(text.replace(/,(..)/g, (_, code) => String.fromCharCode(parseInt(code, 16))));
+// Shows a place. The tables are listed when the tab opens, and to find the first one if the place names nothing.
+function showData(place, isNewView) {
+  retries.delete("rows");
+  if (isNewView || !(place.table || place.sql)) showTables();
+  markOpenTable();
+  if (place.table) showPage(place);
+  else if (place.sql) showQuery(place);
+}
+
+// Repeats the requests that an outage has interrupted. It is called after each poll that finds the cluster serving.
+function retryData() {
+  if (currentPlace().view !== "data") return;
+  const due = [...retries.values()];
+  retries.clear();
+  for (const retry of due) retry();
+}
+
+// --- the list of tables --------------------------------------------------------------------------
+
+async function showTables() {
+  let tables;
+  try {
+    ({ tables } = await request("/kv"));
+  } catch (error) {
+    if (isOutage(error)) retries.set("tables", showTables);
+    else listTables([], []);
+    setText(byId("tables-note"), error.message);
+    return;
   }
-  if (/^u:[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/.test(part)) return `{"$uuid": "${text}"}`;
-  if (/^t:\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z$/.test(part)) return `{"$time": "${text.replace(".000000", "")}"}`;
 
-  const digits = text.slice(1);
-  const letter = parseInt(text[0], 36) - 9; // its position in the alphabet encodes the number of digits
-  if (/^i:[a-z](0|[1-9]\d*)$/.test(part) && digits.length === letter) return digits;
-  // A negative integer has a capital letter, counted from Z, and the nines' complement of its digits.
-  if (/^i:[A-Z][0-8]\d*$/.test(part) && digits.length === 27 - letter) {
-    return `-${digits.replace(/\d/g, (digit) => 9 - digit)}`;
+  const own = tables.filter((name) => !INTERNAL_TABLE.test(name));
+  const internal = tables.filter((name) => INTERNAL_TABLE.test(name));
+  listTables(own, internal);
+  setText(byId("tables-note"), own.length ? "" : "No tables yet.");
+
+  const { view, table, sql } = currentPlace();
+  if (view === "data" && !table && !sql && own.length) {
+    history.replaceState(null, "", linkTo({ view, table: own[0] })); // with a new entry, Back would lead here again
+    showPlace();
   }
-  return null;
-}
-
-// Formats a tuple key as --key-json accepts it. Any other text is unchanged.
-function keyText(key) {
-  if (!key.endsWith("!")) return key;
-  const parts = key.slice(0, -1).split("!").map(tuplePartJson);
-  return parts.includes(null) ? key : `[${parts.join(", ")}]`;
-}
-
-// Returns the field names of a row's value, or [] if the value is not an ordinary object.
-function fieldsOf(value) {
-  if (value === null || typeof value !== "object" || Array.isArray(value) || isNumber(value)) return [];
-  const names = Object.keys(value);
-  return names.length === 1 && TAGGED_VALUE.test(names[0]) ? [] : names;
-}
-
-// Each field gets a column. A value that these columns do not cover is shown in the column Value.
-function showFields(rows) {
-  const fields = [...new Set(rows.flatMap(({ value }) => fieldsOf(value)))].slice(0, FIELDS_SHOWN);
-  const isCovered = (value) => fieldsOf(value).length && fieldsOf(value).every((name) => fields.includes(name));
-  const needsValue = !rows.every(({ value }) => isCovered(value));
-
-  const cells = rows.map(({ key, value, revision, time }) => {
-    const own = new Set(fieldsOf(value));
-    const rest = needsValue ? [isCovered(value) ? "" : JSON.stringify(value)] : [];
-    return [key, ...fields.map((name) => (own.has(name) ? value[name] : "")), ...rest, revision, utc(toMillis(time))];
-  });
-  const columns = ["Key", ...fields, ...(needsValue ? ["Value"] : []), "Revision", "Written"];
-  showRows(columns, cells, (n) => [cellText(rows[n].key), rows[n].value]);
-}
-
-function cellText(value) {
-  const text = typeof value === "string" ? keyText(value) : JSON.stringify(value);
-  return visible(text.length > CELL_CHARS ? `${text.slice(0, CELL_CHARS)}…` : text);
-}
-
-function showDetail(title, value) {
-  setText(byId("detail-title"), title);
-  setText(byId("detail-text"), JSON.stringify(value, null, 2).split("\n").map(visible).join("\n"));
-  byId("detail").showModal();
-}
-
-// Fills the grid. `detailOf(n)` returns the title and the complete content of row n, which a click shows.
-function showRows(columns, rows, detailOf) {
-  const kind = (value) => (value === null ? "mono quiet" : isNumber(value) ? "mono number" : "mono");
-  byId("columns").replaceChildren(
-    ...columns.map((name, n) =>
-      element("th", { className: rows.some((cells) => isNumber(cells[n])) ? "number" : "" }, visible(name)),
-    ),
-  );
-  byId("rows").replaceChildren(
-    ...rows.map((cells, number) =>
-      element(
-        "tr",
-        { onclick: () => getSelection().isCollapsed && showDetail(...detailOf(number)) },
-        ...cells.map((value, n) =>
-          element("td", { className: kind(value) }, n ? cellText(value) : button(cellText(value))),
-        ),
-      ),
-    ),
-  );
-}
-
-// Shows the result of `work`, unless a later read has started in the meantime.
-async function showRead(title, work, show) {
-  const number = ++latestRead;
-  setText(byId("rows-title"), title);
-  setText(byId("rows-error"), "");
-  setText(byId("rows-note"), "Loading…");
-  byId("filter").hidden = !scan;
-  byId("previous").disabled = byId("next").disabled = true;
-  for (const each of byId("tables").querySelectorAll("button")) {
-    each.setAttribute("aria-current", each.value === scan?.table);
-  }
-  showRows([], []);
-
-  const outcome = await work.then(
-    (result) => ({ result }),
-    (error) => ({ error }),
-  );
-  if (number !== latestRead) return;
-  setText(byId("rows-note"), "");
-  if (outcome.error) setText(byId("rows-error"), outcome.error.message);
-  else show(outcome.result);
-}
-
-// Requests and shows the current page of `scan`.
-function showPage() {
-  const { table, prefix, cursors } = scan;
-  const query = new URLSearchParams({ prefix, start: cursors.at(-1), limit: PAGE_ROWS });
-  const work = /^\.\.?$/.test(table)
-    ? Promise.reject(new Error("A URL cannot name this table. Use an SQL query."))
-    : request(`/kv/${encodeURIComponent(table)}?${query}`, null, exactNumbers);
-
-  showRead(visible(table), work, ({ rows, cursor }) => {
-    showFields(rows);
-    setText(
-      byId("rows-note"),
-      rows.length ? `Page ${cursors.length}. Select a row to see its whole value.` : "No rows.",
-    );
-    byId("previous").disabled = cursors.length === 1;
-    byId("next").disabled = cursor === null;
-    byId("next").onclick = () => openTable(table, prefix, [...cursors, cursor]);
-  });
-}
-
-function openTable(table, prefix = "", cursors = [""]) {
-  scan = { table, prefix, cursors };
-  byId("prefix").value = prefix;
-  showPage();
 }
 
 function listTables(own, internal) {
-  const link = (name) =>
+  const link = (table) =>
     Object.assign(
-      button(visible(name), () => openTable(name)),
-      { value: name },
+      button(visible(table), () => goTo({ view: "data", table })),
+      { value: table },
     );
   byId("own-tables").replaceChildren(...own.map(link));
   byId("internal-tables").replaceChildren(...internal.map(link));
   byId("internal").hidden = !internal.length;
+  markOpenTable();
 }
 
-// Opens the tab: lists the tables, and reloads the open one, or at first opens the first one.
-async function showTables() {
-  try {
-    const { tables } = await request("/kv");
-    const own = tables.filter((name) => !INTERNAL_TABLE.test(name));
-    listTables(
-      own,
-      tables.filter((name) => INTERNAL_TABLE.test(name)),
-    );
-    setText(byId("tables-note"), own.length ? "" : "No tables yet.");
-    if (scan) showPage();
-    else if (own.length && !latestRead) openTable(own[0]);
-  } catch (error) {
-    listTables([], []);
-    setText(byId("tables-note"), error.message);
+function markOpenTable() {
+  const { table = "" } = currentPlace();
+  for (const each of byId("tables").querySelectorAll("button")) each.setAttribute("aria-current", each.value === table);
+  if (INTERNAL_TABLE.test(table)) byId("internal").open = true;
+}
+
+// --- reading into the grid -----------------------------------------------------------------------
+
+// A disabled button would lose the keyboard's focus.
+function allowPaging({ hasPrevious = false, hasNext = false }) {
+  byId("previous").setAttribute("aria-disabled", !hasPrevious);
+  byId("next").setAttribute("aria-disabled", !hasNext);
+}
+
+// Shows the result of `work` for a place, unless a later read has started in the meantime. Earlier rows of the same
+// place stay until then, dimmed. If an outage interrupts the work, `retry` is called afterwards.
+async function showRead(place, { title, work, show, retry }) {
+  if (linkTo(place) !== shownLink) showRows([], []);
+  shownLink = linkTo(place);
+  byId("grid").classList.add("outdated");
+  byId("filter").hidden = !place.table;
+  setText(byId("rows-title"), title);
+  setText(byId("rows-error"), "");
+  setText(byId("rows-note"), "Loading…");
+
+  const read = work.then(
+    (result) => ({ result }),
+    (error) => ({ error }),
+  );
+  latestRead = read;
+  const { result, error } = await read;
+  if (read !== latestRead) return;
+
+  setText(byId("rows-note"), "");
+  if (error) {
+    setText(byId("rows-error"), error.message);
+    allowPaging({});
+    if (!isOutage(error)) showRows([], []);
+    else if (retry) retries.set("rows", retry);
+  } else {
+    byId("grid").classList.remove("outdated");
+    show(result);
   }
 }
 
-byId("sql-form").onsubmit = (event) => {
-  event.preventDefault();
-  scan = null;
-  showRead("Query result", request("/query", { sql: byId("sql").value }, exactNumbers), (result) => {
-    const { columns, rows, index, warnings = [] } = result;
-    const rowOf = (n) => [`Row ${n + 1}`, Object.fromEntries(columns.map((name, c) => [name, rows[n][c]]))];
-    showRows(columns, rows.slice(0, SQL_ROWS_SHOWN), rowOf);
-    const shown = rows.length > SQL_ROWS_SHOWN ? `; the first ${SQL_ROWS_SHOWN} are shown` : "";
-    const summary = `${plural(rows.length, "row")} at index ${formatCount(index)}${shown}.`;
-    setText(byId("rows-note"), [summary, ...warnings.map((text) => `Warning: ${visible(text)}.`)].join(" "));
+// --- a table -------------------------------------------------------------------------------------
+
+async function scanTable(table, parameters) {
+  if (/^\.\.?$/.test(table)) throw new Error("A URL cannot name this table. Use an SQL query.");
+  return request(`/kv/${encodeURIComponent(table)}?${new URLSearchParams(parameters)}`, null, exactNumbers);
+}
+
+// Resolves to the rows of a page, the `cursor` of the next one, and the `storedPrefix` that has selected them. A prefix
+// such as ["ann"] selects tuple keys, or if there are none, the keys that begin with this very text.
+async function readPage({ table, prefix = "", start = "" }) {
+  const read = async (storedPrefix) => {
+    const page = await scanTable(table, { prefix: storedPrefix, start, limit: PAGE_ROWS });
+    return { ...page, storedPrefix };
+  };
+  const tuplePrefix = storedTuplePrefix(prefix);
+  const tuples = tuplePrefix && (await read(tuplePrefix));
+  return tuples?.rows.length ? tuples : read(prefix);
+}
+
+// A link may lack the number of a later page.
+const pageNumber = ({ start, page }) => (start ? Math.max(2, parseInt(page) || 0) : 1);
+
+function showPage(place) {
+  if (linkTo(place) !== shownLink) byId("prefix").value = place.prefix ?? "";
+  const show = ({ rows, cursor, storedPrefix }) => {
+    showFields(rows);
+    const keys = storedPrefix === (place.prefix ?? "") ? "" : " of the tuple keys with this prefix";
+    const note = `Page ${pageNumber(place)}${keys}. Select a row to see its whole value.`;
+    setText(byId("rows-note"), rows.length ? note : "No rows.");
+    allowPaging({ hasPrevious: Boolean(place.start), hasNext: cursor !== null });
+  };
+  showRead(place, { title: visible(place.table), work: readPage(place), show, retry: () => showPage(place) });
+}
+
+function nextPage(place, { cursor }) {
+  return cursor === null ? null : { ...place, start: cursor, page: pageNumber(place) + 1 };
+}
+
+// Finds the start of the previous page by scanning backwards, because a link has only the start of its own page.
+async function previousPage(place, { storedPrefix }) {
+  if (!place.start) return null;
+  const bounds = { prefix: storedPrefix, stop: place.start, reverse: true };
+  const { rows, cursor } = await scanTable(place.table, { ...bounds, limit: PAGE_ROWS + 1, keys_only: true });
+  if (rows.length <= PAGE_ROWS && cursor === null) return { ...place, start: "", page: "" };
+  return { ...place, start: rows.slice(0, PAGE_ROWS).at(-1).key, page: Math.max(2, pageNumber(place) - 1) };
+}
+
+// Goes to the place that `neighbor` returns for the current page, if any. It waits for that page and for earlier turns,
+// so that two quick presses turn two pages.
+function turnPage(neighbor) {
+  const turn = async () => {
+    const read = latestRead;
+    const place = currentPlace();
+    const { result } = await read;
+    const target = place.table && result && (await neighbor(place, result));
+    if (target && read === latestRead && currentPlace().view === "data") goTo(target);
+  };
+  pageTurns = pageTurns.then(turn).catch((error) => setText(byId("rows-error"), error.message));
+}
+
+// --- a query -------------------------------------------------------------------------------------
+
+// What is typed but has not run belongs in no link, but survives a reload. `query` is the one that ran last.
+const savedDraft = () => JSON.parse(sessionStorage.getItem(SQL_DRAFT)) ?? { text: "", query: "" };
+const saveDraft = (query) => sessionStorage.setItem(SQL_DRAFT, JSON.stringify({ text: byId("sql").value, query }));
+
+// A query is repeated only once by itself, because its own cost may be what has ended the request.
+function showQuery(place, { isRetry = false } = {}) {
+  if (place.sql !== savedDraft().query) {
+    byId("sql").value = place.sql;
+    saveDraft(place.sql);
+  }
+  showRead(place, {
+    title: "Query result",
+    work: request("/query", { sql: place.sql }, exactNumbers),
+    show: showResult,
+    retry: isRetry ? null : () => showQuery(place, { isRetry: true }),
   });
-};
+}
+
+function showResult({ columns, rows, index, warnings = [] }) {
+  showRows(columns, rows.slice(0, SQL_ROWS_SHOWN), (n) => [`Row ${n + 1}`, resultRowJson(columns, rows[n])]);
+  const shown = rows.length > SQL_ROWS_SHOWN ? `; the first ${SQL_ROWS_SHOWN} are shown` : "";
+  const summary = `${plural(rows.length, "row")} at index ${formatCount(index)}${shown}.`;
+  setText(byId("rows-note"), [summary, ...warnings.map((text) => `Warning: ${visible(text)}.`)].join(" "));
+}
+
+byId("sql").value = savedDraft().text;
+byId("sql").oninput = () => saveDraft(savedDraft().query);
 byId("sql").onkeydown = (event) => {
   if (event.key === "Enter" && (event.ctrlKey || event.metaKey)) byId("sql-form").requestSubmit();
 };
+byId("sql-form").onsubmit = (event) => {
+  event.preventDefault();
+  goTo({ view: "data", sql: byId("sql").value });
+};
 byId("filter").onsubmit = (event) => {
   event.preventDefault();
-  openTable(scan.table, byId("prefix").value);
+  goTo({ view: "data", table: currentPlace().table, prefix: byId("prefix").value });
 };
-byId("previous").onclick = () => openTable(scan.table, scan.prefix, scan.cursors.slice(0, -1));
+byId("previous").onclick = () => turnPage(previousPage);
+byId("next").onclick = () => turnPage(nextPage);

@@ -4,9 +4,16 @@ const JOB_STATES = ["waiting", "delayed", "running", "failed"];
 // Matches a line of /metrics, and captures the queue, the state (none for the oldest job's age) and the value.
 const JOB_SAMPLE = /^neumann_jobs(?:_oldest_waiting_seconds)?\{queue="((?:[^"\\]|\\.)*)"(?:,state="(\w+)")?\} (.+)$/gm;
 const COUNTS_FRESH_MS = 5000;
+const FAILED_JOBS_TABLE = "neumann_jobs_failed"; // as in format/job_rows.py
 
 const labelText = (label) => label.replace(/\\(.)/g, (_, character) => (character === "n" ? "\n" : character));
 const gauge = (metrics, name) => Number(new RegExp(`^neumann_${name} (.+)$`, "m").exec(metrics)?.[1] ?? 0);
+
+// Links a count to the rows of the queue's failed jobs, which have their errors.
+function failedJobsLink(queue, count) {
+  const href = linkTo({ view: "data", table: FAILED_JOBS_TABLE, prefix: visible(JSON.stringify([queue])) });
+  return element("a", { href, className: "trouble", title: "Show the errors of these jobs" }, formatCount(count));
+}
 
 function showQueues(metrics) {
   const queues = new Map();
@@ -22,8 +29,8 @@ function showQueues(metrics) {
     [...queues].map(([label, jobs]) => [
       [visible(labelText(label))],
       ...JOB_STATES.map((state) => [
-        formatCount(jobs[state]),
-        state === "failed" && jobs.failed ? "number trouble" : "number",
+        state === "failed" && jobs.failed ? failedJobsLink(labelText(label), jobs.failed) : formatCount(jobs[state]),
+        "number",
       ]),
       [jobs.waiting ? duration(jobs.oldest * 1000) : "-", "number"],
     ]),
@@ -33,10 +40,12 @@ function showQueues(metrics) {
     [
       now - counted > COUNTS_FRESH_MS && `Counted ${duration(now - counted)} ago.`,
       omitted && `Queues that are not shown: ${formatCount(omitted)}.`,
-      [...queues.values()].some((jobs) => jobs.failed) &&
-        `To list the failed jobs, run: ${adminCommand("jobs", "--failed")}`,
     ]
       .filter(Boolean)
       .join(" "),
   );
+
+  byId("failed-jobs").hidden = ![...queues.values()].some((jobs) => jobs.failed);
+  setText(byId("failed-jobs-command"), adminCommand("jobs", "--failed"));
+  setText(byId("failed-jobs-token"), tokenAdvice("jobs", "read"));
 }

@@ -6,6 +6,13 @@ const exactWriter = (writer) => (writer === "unnamed" ? "unnamed:0" : writer);
 // "reprice.py:27" would look like a line number, and "http/curl@10.0.0.1:7" like a port. "unnamed:0" is not a run.
 const writerLabel = (writer) => writer.replace(/:([1-9]\d*)(?= and |$)/, " (run $1)");
 
+// Returns the writer that a label in the list stands for, such as "reprice.py (run 27)" or "reprice.py, 3 runs". Any
+// other text is unchanged, and so is the selected writer, whose own name may look like a label.
+function writerOfLabel(text) {
+  if (text === currentPlace().writer) return text;
+  return text.replace(/^([^:]+) \(run (\d+)\)$/, "$1:$2").replace(/, [\d,]+ runs$/, "");
+}
+
 function showWriters(list) {
   byId("writers-area").hidden = !list?.writers.length;
   byId("writers").replaceChildren(...(list?.writers ?? []).flatMap(writerRows));

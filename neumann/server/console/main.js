@@ -1,0 +1,105 @@
+// The console's entry point: polls the node once a second, and asks for a token when the node refuses.
+
+const SILENCE_MAX_MS = 10_000;
+
+let isPolling = false;
+let needsToken = false; // polling stops until the user has entered one
+
+// --- polling -------------------------------------------------------------------------------------
+
+function showFailure(verdict, reason) {
+  showVerdict("silent", verdict, byId("main").hidden ? reason : `${reason}; the data below is out of date`);
+}
+
+// A frozen node keeps its connections open. The request is not aborted, so the page also works on a slow link.
+function watchedRequest(path) {
+  const timer = setTimeout(showFailure, SILENCE_MAX_MS, "NO RESPONSE", `no reply for ${duration(SILENCE_MAX_MS)}`);
+  return request(path).finally(() => clearTimeout(timer));
+}
+
+async function refresh() {
+  status = await watchedRequest("/admin/status?cached=true");
+  if (document.hidden) return; // it was hidden during the request
+  showStatus();
+  const wasHidden = byId("main").hidden;
+  byId("main").hidden = byId("tabs").hidden = !status.members; // a node that has not joined knows only its reason
+  if (wasHidden) showPlace();
+  if (!byId("login").hidden) closeSignIn();
+  if (status.members && status.verdict !== "DOWN") retryData();
+
+  const metrics = await watchedRequest("/metrics");
+  const started = /^process_start_time_seconds .+$/m.exec(metrics)?.[0];
+  setText(byId("version"), /^neumann_build_info\{.*version="(.+?)"/m.exec(metrics)?.[1] ?? "");
+  if (!status.members) return;
+  const gets = [...metrics.matchAll(/^neumann_get_seconds_count\{.*\} (.+)$/gm)];
+  writes.show(status.commit_index, status.timeline);
+  reads.show(
+    gets.reduce((sum, [, number]) => sum + Number(number), 0),
+    started,
+  );
+  showQueues(metrics);
+
+  noticeBackup();
+  noticeRepositoryChange();
+  if (!isListing && performance.now() >= listingDue) refreshListing();
+  showRecovery();
+}
+
+async function poll() {
+  if (needsToken) return;
+  // A hidden tab does not poll, but its title and icon are still visible.
+  if (document.hidden) showVerdict("stale", "NOT UPDATED", "this tab was in the background");
+  if (isPolling || document.hidden) return;
+
+  isPolling = true;
+  try {
+    await refresh();
+  } catch (error) {
+    if (error.status === 401 || (error.status === 403 && token)) {
+      openSignIn(token ? "needs another token" : "needs a token");
+      forgetLoadedData();
+    } else {
+      showFailure(error.status ? "REFUSED" : "NO RESPONSE", error.message);
+    }
+  }
+  byId("logout").hidden = !token || !byId("login").hidden;
+  isPolling = false;
+}
+
+// --- signing in ----------------------------------------------------------------------------------
+
+function openSignIn(reason) {
+  needsToken = true;
+  byId("login").hidden = false;
+  byId("main").hidden = byId("tabs").hidden = true;
+  showVerdict("", "SIGN IN", reason);
+  byId("token").focus();
+  byId("token").select(); // the next token replaces a refused one
+}
+
+// The form stays until the node has accepted the token, so that a wrong one keeps the keyboard's focus in it.
+function closeSignIn() {
+  byId("login").hidden = true;
+  byId("token").value = "";
+  tabOf(currentPlace().view).focus();
+}
+
+byId("login").onsubmit = (event) => {
+  event.preventDefault();
+  const entered = byId("token").value.trim();
+  // A browser cannot send most other characters in a header, and fails as if the node were unreachable.
+  if (!/^[!-~]+$/.test(entered)) return openSignIn("this token is not valid: a token is one word in ASCII");
+
+  token = entered;
+  sessionStorage.setItem("neumann-token", token);
+  needsToken = false;
+  return poll();
+};
+byId("logout").onclick = () => {
+  sessionStorage.removeItem("neumann-token");
+  if (hasLoaded) forgetLoadedData();
+  else location.reload();
+};
+document.addEventListener("visibilitychange", poll);
+setInterval(poll, 1000);
+poll();

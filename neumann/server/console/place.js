@@ -1,0 +1,51 @@
+// Keeps the user's *place* in the URL's fragment, so that Back, a reload and a shared link return to it.
+//
+// A place is an object with the `view`, which names the tab, and the parameters of that view, all of them strings:
+// #data?table=orders&page=2 is { view: "data", table: "orders", page: "2" }. A control calls `goTo`, and the view then
+// shows what the place says. Anybody can write a link, so showing a place only reads. The token is never part of one.
+
+const VIEWS = ["overview", "data", "changes"];
+
+function currentPlace() {
+  const [, name, parameters] = /^#?([^?]*)\??(.*)$/s.exec(location.hash);
+  const view = VIEWS.includes(name) ? name : "overview";
+  return { ...Object.fromEntries(new URLSearchParams(parameters)), view };
+}
+
+// Returns the URL of a place, without its empty parameters.
+function linkTo({ view, ...parameters }) {
+  const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value));
+  return query.toString() ? `#${view}?${query}` : `#${view}`;
+}
+
+// Adds a place to the browser's history, without showing it. The link of its tab leads back to it.
+function notePlace(place) {
+  if (linkTo(place) !== linkTo(currentPlace())) history.pushState(null, "", linkTo(place));
+  tabOf(place.view).href = linkTo(place);
+}
+
+function goTo(place) {
+  notePlace(place);
+  showPlace();
+}
+
+const tabOf = (view) => byId("tabs").children[VIEWS.indexOf(view)];
+
+// Shows what the URL names.
+function showPlace() {
+  const place = currentPlace();
+  const isNewView = byId(`${place.view}-view`).hidden;
+  for (const view of VIEWS) {
+    tabOf(view).setAttribute("aria-current", view === place.view);
+    byId(`${view}-view`).hidden = view !== place.view || byId("main").hidden;
+  }
+  tabOf(place.view).href = linkTo(place);
+  if (place.view !== "changes") cancelSummary();
+  if (byId("main").hidden) return;
+
+  if (place.view === "data") showData(place, isNewView);
+  else if (place.view === "changes") showChanges(place, isNewView);
+  else drawTimelines();
+}
+
+addEventListener("hashchange", showPlace);

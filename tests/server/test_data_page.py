@@ -1,0 +1,240 @@
+"""The web console's tab Data, in a real browser.
+
+In the JavaScript snippets, a bare name such as `rows` or `sql` is the element with that id.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from datetime import UTC, datetime
+from urllib.parse import urlencode
+from uuid import UUID
+
+import pytest
+
+import neumann.sync
+from neumann.cli.row_keys import key_text
+from tests.server.browser import Browser
+from tests.support.cluster import Cluster
+from tests.support.ports import free_ports
+
+pytestmark = pytest.mark.integration
+
+ENTER = "\ue007"  # WebDriver's code for the key
+PAGE_ROWS = 50
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory):
+    """An embedded store whose table "orders" has four pages, and the URL of its console."""
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    with neumann.sync.open(tmp_path_factory.mktemp("store"), admin_listen=address) as db:
+        db.batch([neumann.Put("orders", f"{n:03}", {"total": n}) for n in range(3 * PAGE_ROWS + 1)])
+        db.put("accounts", "first", 1)
+        yield db, f"http://{address}/"
+
+
+def open_link(browser: Browser, url: str, **place: str) -> None:
+    """Load the console afresh at a place of the tab Data, and wait for its rows or its error."""
+    browser.open("about:blank")
+    browser.resize(1200, 900)
+    browser.open(f"{url}#data?{urlencode(place)}")
+    browser.wait("rows.rows.length || document.getElementById('rows-error').innerText")
+
+
+def wait_for_page(browser: Browser, number: int) -> None:
+    """Wait until the grid shows this page of "orders", under that number."""
+    browser.wait(f"rows.rows[0]?.cells[0].innerText == '{(number - 1) * PAGE_ROWS:03}'")
+    assert browser.run("return document.getElementById('rows-note').innerText").startswith(f"Page {number}.")
+
+
+def first_column(browser: Browser) -> list[str]:
+    return browser.run("return [...rows.rows].map(row => row.cells[0].textContent)")
+
+
+def open_first_row(browser: Browser) -> tuple[str, object]:
+    """Click the first row, and return the title and the value of its dialog."""
+    browser.click("#rows button")
+    browser.wait("detail.open")
+    title, text = browser.run("return [...detail.querySelectorAll('h2, pre')].map(each => each.innerText)")
+    return title, json.loads(text)
+
+
+def test_paging_keeps_the_focus_and_a_link_can_page_back(browser, store):
+    """Bug: Next was disabled while a page loaded, and so lost the focus."""
+    _, url = store
+    open_link(browser, url, table="orders")
+
+    # Each press counts, also one during a load. The last finds no further page.
+    browser.run("next.focus()")
+    browser.press(4 * ENTER)
+    wait_for_page(browser, 4)
+    assert browser.run("return document.activeElement.id") == "next"
+
+    # Somebody who gets the link has not seen the earlier pages.
+    link = browser.run("return location.href")
+    browser.open("about:blank")
+    browser.open(link)
+    wait_for_page(browser, 4)
+    browser.run("previous.focus()")
+    for number in (3, 2, 1):
+        browser.press(ENTER)
+        wait_for_page(browser, number)
+    assert browser.run("return document.activeElement.id") == "previous"
+
+
+def test_back_and_a_reload_keep_the_place(browser, store):
+    _, url = store
+    open_link(browser, url)
+    assert first_column(browser) == ["first"]
+
+    # Run a query, begin another, and go to the second page of a table.
+    browser.type("#sql", "SELECT 6 * 7")
+    browser.click("#sql-form button")
+    browser.wait("rows.innerText.trim() == '42'")
+    browser.type("#sql", " + unfinished")
+    browser.click("#tables button[value=orders]")
+    browser.click("#next")
+    wait_for_page(browser, 2)
+
+    browser.reload()
+    wait_for_page(browser, 2)
+    assert browser.run("return sql.value") == "SELECT 6 * 7 + unfinished"
+
+    # Back closes a row's dialog, and a dialog that was closed leaves no step behind.
+    open_first_row(browser)
+    browser.back()
+    browser.wait("!detail.open")
+    open_first_row(browser)
+    browser.click("#detail button")
+    browser.wait("!detail.open && !history.state")
+    wait_for_page(browser, 2)
+
+    # The link of the tab returns to the page, and Back retraces all steps.
+    browser.click("#tabs a:nth-child(1)")
+    browser.wait("members.checkVisibility()")
+    browser.click("#tabs a:nth-child(2)")
+    browser.wait("rows.checkVisibility()")
+    wait_for_page(browser, 2)
+    for _ in range(3):
+        browser.back()
+    wait_for_page(browser, 1)
+    browser.back()
+    browser.wait("rows.innerText.trim() == '42'")
+
+
+def test_a_link_writes_nothing_and_its_text_stays_text(browser, store):
+    db, url = store
+    markup = "<img src=x onerror=alert(1)>"
+
+    open_link(browser, url, sql="DELETE FROM accounts")
+    assert browser.run("return sql.value") == "DELETE FROM accounts"
+    assert browser.run("return document.getElementById('rows-error').innerText")
+    assert db.get("accounts", "first")
+
+    open_link(browser, url, sql=f'SELECT * FROM "{markup}" WHERE')
+    browser.open(f"{url}#data?{urlencode({'table': markup, 'prefix': markup, 'page': markup})}")
+    browser.wait(f"document.getElementById('rows-title').innerText == '{markup}'")
+    assert browser.run("return document.images.length") == 0
+
+
+def test_a_tuple_key_is_found_as_it_is_shown(browser, store):
+    db, url = store
+    moment = datetime(2026, 1, 31, tzinfo=UTC)
+    tuples = [
+        *[("ann", 1), ("ann", 10), ("ann", -7), ("anna", 0), ('a "b", c!\n', 10**25)],
+        *[(moment, UUID(int=7)), (moment.replace(microsecond=50), "")],
+    ]
+    keys = [*(neumann.key(*parts) for parts in tuples), '["plain']
+    db.batch([neumann.Put("visits", key, 1) for key in keys])
+    open_link(browser, url, table="visits")
+
+    def found_by(prefix: str) -> list[str]:
+        browser.run("prefix.value = arguments[0]; filter.requestSubmit()", prefix)
+        browser.wait("!grid.matches('.outdated')")
+        return first_column(browser)
+
+    shown_keys = first_column(browser)
+    assert len(shown_keys) == len(keys)
+    for shown in shown_keys:
+        assert found_by(shown) == [shown]
+
+    of_ann = [key_text(neumann.key("ann", number)) for number in (-7, 1, 10)]
+    for prefix in ('["ann"]', '["ann"', '["ann", ', "s:ann!"):
+        assert found_by(prefix) == of_ann, prefix
+    assert found_by('["an') == [*of_ann, '["anna", 0]']
+    assert found_by('["ann", true]') == []
+
+
+def test_only_a_key_is_read_as_a_tuple_key(browser, store):
+    """Bug: the value "s:hello!" was shown as ["hello"]."""
+    db, url = store
+    db.put("greetings", neumann.key("hello"), {"text": "s:hello!"})
+
+    open_link(browser, url, table="greetings")
+    assert browser.run("return rows.innerText").split("\t")[1].strip() == "s:hello!"
+    assert first_column(browser) == ['["hello"]']
+
+    open_link(browser, url, sql="SELECT text FROM greetings")
+    assert first_column(browser) == ["s:hello!"]
+
+
+def test_the_detail_has_all_columns_that_share_a_name(browser, store):
+    _, url = store
+    open_link(browser, url, sql='SELECT 1 AS total, 2 AS total, 3 AS "total (2)", 4 AS "0"')
+
+    _, row = open_first_row(browser)
+    assert list(row.values()) == [1, 2, 3, 4]
+
+
+def test_a_long_key_can_be_read_whole(browser, store):
+    db, url = store
+    start = "x" * 199  # A cell is cut after 200 UTF-16 units, which is within the first emoji.
+    key = f"{start}{'🧑‍🚀' * 30}end"
+    db.put("long", key, 1)
+
+    open_link(browser, url, table="long")
+    assert first_column(browser) == [f"{start}…"]
+    assert open_first_row(browser) == (key, 1)
+    assert browser.run("return detail.scrollWidth <= detail.clientWidth")
+
+
+def test_the_count_of_failed_jobs_leads_to_their_errors(browser, store):
+    db, url = store
+    for name in ('<b>"mail" & co', "other"):
+        db.queue(name).put(1)
+        with suppress(ValueError), db.queue(name).take(attempts_max=1, wait_s=10):
+            raise ValueError(f"no server for {name}")
+
+    browser.open(url)
+    browser.wait("queues.querySelectorAll('a').length == 2 && writes.innerText != '-'")
+    browser.click("#failed-jobs .copy")
+    browser.wait("document.querySelector('#failed-jobs .copy').innerText == 'Copied'")
+    assert browser.clipboard().startswith("neumann-admin jobs --failed --data-dir ")
+
+    browser.click("#queues a")
+    browser.wait("rows.checkVisibility() && rows.rows.length == 1")
+    assert 'no server for <b>"mail" & co' in browser.run("return rows.innerText")
+
+
+def test_it_loads_again_after_an_outage(browser, tmp_path):
+    """Bug: the error stayed, above old rows that looked current."""
+    with Cluster(tmp_path, ["n1"]) as cluster:
+        [member] = cluster.members
+        cluster.start("--bootstrap")
+        member.must_request("PUT", "/kv/t/k", "kept")
+        open_link(browser, member.admin_url)
+        browser.click("#tabs a:nth-child(1)")
+
+        # The old rows stay during the outage, marked as outdated.
+        member.stop()
+        browser.wait("verdict.innerText == 'NO RESPONSE'")
+        browser.click("#tabs a:nth-child(2)")
+        errors = "document.querySelectorAll('#tables-note:not(:empty), #rows-error:not(:empty)').length"
+        browser.wait(f"{errors} == 2")
+        assert browser.run("return grid.matches('.outdated') && rows.innerText.includes('kept')")
+
+        cluster.start()
+        browser.wait(f"{errors} == 0 && !grid.matches('.outdated')")
+        assert first_column(browser) == ["k"]
