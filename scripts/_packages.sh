@@ -22,7 +22,7 @@ engine_tools=(curl debootstrap docker-compose dockerd ip iptables)
 # are large. Without them, the tests that need them are skipped.
 ci_tools=("${test_tools[@]}" "$etcd_raft" chromedriver chromium go haproxy jq nginx node rclone ssh sshd systemd-analyze)
 ci_tools+=(busybox "$uutils") # the programs of other ssh hosts; their tests need sshd
-ci_tools+=(uwsgi_python3)
+ci_tools+=(sshfs uwsgi_python3)
 ci_tools+=(prometheus prometheus-node-exporter promtool)
 ci_root_tools=("${engine_tools[@]}" mkfs.ext4)
 

@@ -22,27 +22,41 @@ class _Link(NamedTuple):
     status: os.stat_result
 
 
-def unsafe_link_error(directories: Iterable[str]) -> RefusedByState | None:
-    """Return an error if root reaches one of these directories through a link whose owner cannot write to it.
+def refuse_unsafe(directories: Iterable[str]) -> None:
+    """Raise RefusedByState if root reaches one of these through a link whose owner cannot write there.
 
     It is enough if the owner can write to the link's own target, which may be a parent of the directory.
-    Returns None unless this process is root. The paths must be absolute, but need not exist.
+    Does nothing unless this process is root. The paths must be absolute, but need not exist.
     """
     if os.geteuid() != 0:
-        return None
+        return
 
-    for directory in filter(os.path.isdir, directories):  # It is False for a loop of links.
+    for directory in dict.fromkeys(map(_nearest_directory, directories)):
         for link in _links_on_the_way(directory):
             if not (_may_write(link.status, link.path) or _may_write(link.status, directory)):
-                uid = link.status.st_uid
-                return RefusedByState(
-                    f"{link.path} is a symbolic link of user {uid} that leads root to "
-                    f"{os.path.realpath(directory)}, where that user cannot write",
-                    remedy="remove the link unless you know it; "
-                    f"to trust it: chown -h root {shell_word(link.path)}",
-                    detail={"path": link.path, "owner": uid},
-                )
-    return None
+                _refuse_unless_read_only(link, directory)
+
+
+def _refuse_unless_read_only(link: _Link, directory: str) -> None:
+    # Nobody may write to a read-only mount, such as a snapshot of the backups, and root can do no harm there.
+    if os.statvfs(directory).f_flag & os.ST_RDONLY:
+        return
+
+    uid = link.status.st_uid
+    raise RefusedByState(
+        f"{link.path} is a symbolic link of user {uid} that leads root to "
+        f"{os.path.realpath(directory)}, where that user cannot write",
+        remedy=f"remove the link unless you know it; to trust it: chown -h root {shell_word(link.path)}",
+        detail={"path": link.path, "owner": uid},
+    )
+
+
+def _nearest_directory(path: str) -> str:
+    """Return this directory, or if it is missing, the one in which it would be created."""
+    path = path.rstrip("/") or "/"
+    while not os.path.isdir(path):  # It is False for a loop of links.
+        path = os.path.dirname(path)
+    return path
 
 
 def is_same_directory(first: str, second: str) -> bool:

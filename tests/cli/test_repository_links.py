@@ -1,4 +1,4 @@
-"""Root deletes nothing through a link in a repository, unless the owner of the link could do so too.
+"""Root follows no link in a repository, unless the owner of the link could write to its target too.
 
 The repository belongs to the service's user, USER, who has no account. `Months` gives it three daily backups.
 """
@@ -102,17 +102,61 @@ def test_an_encrypted_repository_is_checked_too(admin, repo, private, tmp_path):
     assert admin(*EXPIRE, "--repo", sealed, "--encryption-key-file", key).code == RefusedByState.exit_code
 
 
-def test_other_commands_warn_and_the_remedy_ends_the_refusal(admin, repo, tmp_path):
-    link(repo / "wal", shutil.copytree(repo / "wal", tmp_path / "second disk"))
+def test_other_commands_refuse_too_and_the_remedy_ends_the_refusal(admin, repo, private, tmp_path):
+    """Bug: they only warned, and then replaced root's files with their records."""
+    commands = [
+        ("verify",),
+        ("backup-list",),
+        ("backup-pin", oldest_id(repo)),
+        ("backup-copy", tmp_path / "copy"),
+        ("repo-create",),
+    ]
+    (tmp_path / "copy").mkdir()
+    link(repo / "records/log", private)
+    before = contents_of(private)
 
-    for command in ("verify", "backup-list", "expire"):
-        ended = admin(command, "--repo", repo)
-        assert ended.code == 0
-        assert ended.err.count(f"{repo}/wal is a symbolic link") == 1
+    for command in commands:
+        refused = admin(*command, "--repo", repo)
+        assert refused.code == RefusedByState.exit_code, command
+    with pytest.raises(RefusedByState):
+        Repository(repo).verify()
+    assert contents_of(private) == before
 
-    refusal = admin(*EXPIRE, "--repo", repo).err
-    subprocess.run(refusal[refusal.index("chown") :], shell=True, check=True)
-    assert admin(*EXPIRE, "--repo", repo).code == 0
+    subprocess.run(refused.err[refused.err.index("chown") :], shell=True, check=True)
+    assert admin("backup-list", "--repo", repo).code == 0
+
+
+def test_nothing_is_created_behind_such_a_link(admin, repo, private, tmp_path):
+    [history] = repo.glob("wal/*.history")
+    alias = tmp_path / "alias"
+    link(alias, private)
+    before = sorted(private.iterdir())
+
+    assert admin("repo-create", "--repo", alias / "new").code == RefusedByState.exit_code
+    assert admin("wal-push", history, alias / "wal", "--create").code == RefusedByState.exit_code
+
+    assert sorted(private.iterdir()) == before
+
+
+def test_a_restore_follows_the_link_to_the_users_second_disk(repo, tmp_path):
+    link(repo / "wal", (repo / "wal").rename(tmp_path / "second disk"))
+
+    Repository(repo).restore(tmp_path / "restored", until="latest", as_new_cluster=True)
+
+    assert (tmp_path / "restored/raft").is_dir()
+
+
+def test_a_link_to_a_read_only_mount_is_followed(admin, repo, tmp_path):
+    snapshot = tmp_path / "snapshot"
+    snapshot.mkdir()
+    link(tmp_path / "alias", snapshot, owner=USER + 1)
+
+    if subprocess.run(["mount", "--bind", "-o", "ro", repo, snapshot], check=False).returncode:
+        pytest.skip("this machine allows no mounts")
+    try:
+        assert admin("backup-list", "--repo", tmp_path / "alias").code == 0
+    finally:
+        subprocess.run(["umount", snapshot], check=True)
 
 
 def test_a_link_in_place_of_a_backup_is_not_followed(admin, repo, private):
