@@ -3,8 +3,8 @@
 By default, sshfs remembers listings and sizes for 20 seconds. The newest log of another machine is then
 invisible, and so are the records that would reveal it, so a restore would silently miss the newest rows.
 
-The kernel does not list the options that turn the caches off, so they are read from the command line of sshfs.
-All of this needs Linux's /proc.
+The kernel does not list the options that turn the caches off, so they are read from the command line of
+sshfs. All of this needs Linux's /proc.
 """
 
 from __future__ import annotations

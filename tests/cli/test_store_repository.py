@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 import neumann.sync
-from neumann.errors import BadInput
+from neumann.errors import BadInput, WrongHistory
 from tests.support.months import Months
 from tests.support.repositories import created
 
@@ -44,28 +44,41 @@ def test_the_recorded_repository_is_suggested_but_not_opened(admin, site, comman
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_the_configured_repository_of_another_cluster_gets_a_warning(admin, site, tmp_path, command):
+def test_the_configured_repository_of_another_cluster_is_refused(admin, site, tmp_path, command):
     """Bug: the command showed the backups of a server as if they were the store's."""
     other = Months(tmp_path)
     other.pass_days(1)
 
     ended = admin(command, "--data-dir", site / "data", "--config", write_config(tmp_path, other.path))
 
-    assert ended.code == 0
+    assert ended.code == WrongHistory.exit_code
     assert ended.err.count(f"--repo '{site}/own backups'") == 1
 
 
-def test_a_store_that_records_no_repository_gets_the_warning_too(admin, site, tmp_path):
+def test_a_store_that_records_no_repository_is_refused_too(admin, site, tmp_path):
     store = Months(tmp_path)
     store.pass_days(1)
     config = write_config(tmp_path, site / "own backups")
 
     ended = admin("backup-list", "--data-dir", store.cluster.root, "--config", config)
 
+    assert ended.code == WrongHistory.exit_code
     assert store.cluster.manifest.history.cluster_id.hex() in ended.err
 
 
-def test_the_stores_repository_under_another_name_gets_no_warning(admin, site, tmp_path):
+def test_the_configured_node_sees_its_repository_whatever_it_holds(admin, site, tmp_path):
+    other = Months(tmp_path)
+    other.pass_days(1)
+    server = shutil.copytree(other.cluster.root, tmp_path / "server", symlinks=True)
+
+    ended = admin(
+        "backup-list", "--data-dir", server, "--config", write_config(tmp_path, site / "own backups")
+    )
+
+    assert ended.code == 0
+
+
+def test_the_stores_repository_under_another_name_is_accepted(admin, site, tmp_path):
     moved = shutil.copytree(site / "own backups", tmp_path / "moved")
 
     ended = admin("backup-list", "--data-dir", site / "data", "--config", write_config(tmp_path, moved))
@@ -74,13 +87,12 @@ def test_the_stores_repository_under_another_name_gets_no_warning(admin, site, t
     assert ended.err == ""
 
 
-def test_a_restore_to_another_directory_gets_the_warning_too(admin, site, tmp_path):
-    """Unlike a restore into the store's directory, it is not refused."""
+def test_a_restore_to_another_directory_is_refused_too(admin, site, tmp_path):
     other = Months(tmp_path)
     other.pass_days(1)
     options = "--data-dir", site / "data", "--config", write_config(tmp_path, other.path)
 
     ended = admin("restore", "--until", "latest", "--to", tmp_path / "out", *options)
 
-    assert ended.code == 0
+    assert ended.code == WrongHistory.exit_code
     assert f"--repo '{site}/own backups'" in ended.err
