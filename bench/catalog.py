@@ -47,6 +47,7 @@ GROUPS = {
         "ycsb",
         "find",
         "sql_filter",
+        "sql_join",
         "imports",
         "queue_shared",
     ),

@@ -9,7 +9,7 @@ import math
 
 import pytest
 
-from bench import aged_store, litestream, shared, store_size, ycsb
+from bench import aged_store, litestream, shared, sql_join, store_size, ycsb
 from bench.harness.load import Missing, require_conda
 from bench.harness.measured import Measured
 from bench.harness.stage import OURS, Stage
@@ -92,6 +92,14 @@ def test_ycsb(tmp_path_factory):
     result = ycsb.measure(Stage(tmp_path_factory.mktemp("b"), rounds=1, quick=True))
 
     assert len(result.ratio_line().splitlines()) == 6  # the workloads A to F
+
+
+@pytest.mark.release("benchmarks")
+def test_sql_join(tmp_path):
+    """The benchmark itself compares the results of both sides."""
+    result = sql_join.measure(Stage(tmp_path, rounds=1, quick=True))
+
+    assert len(result.ratio_line().splitlines()) == 3  # the join, and two kinds of NOT EXISTS
 
 
 @pytest.mark.release("benchmarks")
