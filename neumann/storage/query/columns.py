@@ -20,7 +20,7 @@ import json
 import string
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache
-from itertools import chain, compress, repeat
+from itertools import chain
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -42,6 +42,7 @@ _FIRST_ROWS = 200
 """After this many rows, the search for a field also tries the last row."""
 _CACHED_BLOCKS = 4
 """How many blocks of each table file to cache. Every search for a field begins in the same blocks."""
+_PACKED_FIXED = {column: pack_value(column) for column in FIXED}
 _MSGPACK_ARRAY_32 = b"\xdd"
 _LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _ONLY_TEXT = frozenset({str})
@@ -96,15 +97,17 @@ def cell(value: Any) -> SqlValue:
     return json.dumps(plain(value), ensure_ascii=False, separators=(",", ":"))
 
 
-def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> set[str]:
-    """Return the fixed `columns` that hide a field of the same name in one of the values."""
-    present = list(filter(None, values))
-    hidden = set()
+def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> list[str]:
+    """Return the fixed `columns` that hide a field of the same name in one of the values, sorted."""
+    # Hot path: a join calls this for each row that it looks up. Decode only a value that contains the name.
+    hidden = []
     for column in columns:
-        # Hot path: decode only the values that contain the name, and find them without a Python loop.
-        counts = map(bytes.count, map(bytes.lower, present), repeat(pack_value(column)))
-        if any(column in map(fold, fields_of(value)) for value in compress(present, counts)):
-            hidden.add(column)
+        packed_name = _PACKED_FIXED[column]
+        for value in values:
+            if value and value.lower().find(packed_name) >= 0 and column in map(fold, fields_of(value)):
+                hidden.append(column)
+                break
+    hidden.sort()
     return hidden
 
 

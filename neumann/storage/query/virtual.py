@@ -19,12 +19,12 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
 
 from neumann.errors import BadInput
-from neumann.format.command import row_key, split_row_key, table_end
+from neumann.format.command import row_key, table_end
 from neumann.format.sort_keys import DATETIME, DECIMAL
 from neumann.format.table import NO_ROWS, Columns
 from neumann.format.times import time_text
@@ -75,6 +75,9 @@ together cost little more than one run, and a short statement stays short."""
 _RENAMED = frozenset(map(fold_of, ("", *FIXED)))
 """Each of these columns can show two fields, such as `key` and `_key`, so an index on one is not enough."""
 
+_NOTHING: Iterator[Any] = iter(())
+"""An iterator at its end, which all cursors can share."""
+
 
 class NotUnique(Exception):
     """The plan relied on an index that selects at most one row of this table, and has to be given up."""
@@ -121,6 +124,9 @@ class VirtualTable:
     ) -> None:
         self.view = view
         self.name = name
+        self.start = row_key(name, "")
+        """The lowest address of the table. Each address is this text followed by the key."""
+        self.stop = table_end(name)
         self.fields = fields
         self.affinities = affinities
         self.modeled = modeled
@@ -158,22 +164,14 @@ class VirtualTable:
             spelled.get(folded, []) if fold_counts[folded] == 1 else [] for folded in self.folds
         ]
         """How the statement spells each field that SQL can't take for another one."""
+        self.only_spellings = [words[0] if len(words) == 1 else None for words in self.spellings]
+        """For each field, its spelling if it has exactly one, as is usual."""
         self.may_skip = all(len(spellings) < 2 for spellings in self.spellings)
         """Whether a Prefilter may skip rows. Otherwise any row may raise SameName, which changes columns."""
 
         words = Counter(word for word, _ in words_of(sql))
         self.mixes_affinities = syntax.mixes_affinities(words)
-        self._lookups: Lookups | None = None
-        if indexes:
-            by_field = dict(zip(fields, modeled, strict=True))
-            self._lookups = Lookups(
-                view,
-                check,
-                [index for index in indexes if _sorts_decimals_by_value(index, by_field)],
-                self._indexable_fields(),
-                by_field,
-                mixes_affinities=self.mixes_affinities or self.is_reread,
-            )
+        self._lookups = self._lookups_in(indexes) if indexes else None
         unique_columns = self._columns_assumed_unique(sql) if may_be_unique else set()
         self.planner = Planner(words, operators, in_mode, sqlite_version, unique_columns)
 
@@ -190,6 +188,18 @@ class VirtualTable:
                 self.converters[number] = reading.cell
                 if not reading.as_text:
                     self._fixed_types[number] = "NUMERIC"
+
+    def _lookups_in(self, indexes: Sequence[IndexCopy]) -> Lookups:
+        """Prepare the lookups in those indexes of `find` that order values as this table does."""
+        by_field = dict(zip(self.fields, self.modeled, strict=True))
+        return Lookups(
+            self.view,
+            self.check,
+            [index for index in indexes if _sorts_decimals_by_value(index, by_field)],
+            self._indexable_fields(),
+            by_field,
+            mixes_affinities=self.mixes_affinities or self.is_reread,
+        )
 
     def _indexable_fields(self) -> dict[str, Affinity]:
         """Return the fields for which an index of `find` may replace a scan."""
@@ -234,7 +244,7 @@ class VirtualTable:
 
     def look_ahead(self, address: str, reverse: bool) -> None:
         """Guess the types of the fields without a value from the rows that follow this one."""
-        low, high = (row_key(self.name, ""), address) if reverse else (address, table_end(self.name))
+        low, high = (self.start, address) if reverse else (address, self.stop)
         runs = self.view.runs(low, high, reverse=reverse, blocks_per_read=1)
         values = chain.from_iterable(rows.values for rows in runs)
         self._guess_types(islice(values, _LOOKAHEAD * self.rows_read))
@@ -281,7 +291,7 @@ class VirtualTable:
         """Raise BadInput if `revision` or `time` is watched, and a packed value has such a field."""
         if not self._watched_fixed:
             return
-        for column in sorted(hidden_fields(values, self._watched_fixed)):
+        for column in hidden_fields(values, self._watched_fixed):
             if column != "key":  # A field `key` usually repeats the row's key, and gets only a warning.
                 raise BadInput(
                     f"{column} is ambiguous: it is a built-in column, and also a field of {self.name}",
@@ -320,6 +330,24 @@ class VirtualTable:
         self.planner.add_plan(info)
         return True
 
+    def addresses_of(self, operator: str, argument: SqlValue | set[SqlValue]) -> set[str] | None:
+        """Return the addresses that a constraint compares the key with, or None if a value is not text.
+
+        Only SQLite knows how text compares with another type. NULL equals nothing, and has no address.
+        """
+        if type(argument) is str:
+            return {self.start + argument}
+
+        addresses = set()
+        for value in argument if isinstance(argument, set) else (argument,):
+            # In a further run, an integer may be a text of the first, which found its row without a scan.
+            was_text = self.is_reread and type(value) is int and operator in ("eq", "in")
+            if isinstance(value, str) or was_text:
+                addresses.add(self.start + str(value))
+            elif value is not None:
+                return None
+        return addresses
+
     def look_up(self, plan: int, arguments: Sequence[SqlValue | set[SqlValue]]) -> set[str] | None:
         """Return the addresses of the candidates from an index of `find`, or None if the plan has to scan."""
         if self._lookups is None:
@@ -355,7 +383,7 @@ class VirtualTable:
                 self.check()
                 return Cursor(self).cells(rows, columns)
 
-            runs = self.view.runs(row_key(self.name, ""), table_end(self.name), blocks_per_read=1)
+            runs = self.view.runs(self.start, self.stop, blocks_per_read=1)
             name = f"t{id(self)}_{len(self._join_indexes)}"
             collations = [constraint.collation for constraint in constraints]
             self._join_indexes[constraints] = JoinIndex(self._scratch, name, collations, runs, cells)
@@ -380,10 +408,10 @@ class Cursor:
     def __init__(self, table: VirtualTable) -> None:
         self._table = table
         self._reverse = False
-        self._prefilters: list[Prefilter] = []
-        self._runs: Iterator[Columns] = iter(())  # the remaining batches
+        self._prefilters: Sequence[Prefilter] = ()
+        self._runs: Iterator[Columns] = _NOTHING  # the remaining batches
         self._rows = NO_ROWS  # the current batch
-        self._positions: Iterator[int] = iter(())  # its remaining rows that passed the prefilters
+        self._positions: Iterator[int] = _NOTHING  # its remaining rows that passed the prefilters
         self._position = -1  # the current row in the batch, or -1 if there is none
         self._fields: dict[str, Any] | None = None  # the current row, once it is decoded
         self._by_fold: dict[str, Any] | None = None  # the same by folded name, once that is needed
@@ -393,42 +421,28 @@ class Cursor:
 
         The argument of "in" is a set or a single key, as `InMode` describes.
         """
-        name, view = self._table.name, self._table.view
+        # HOT PATH: a join calls this for each row of its outer table.
+        table = self._table
         self._reverse = bool(reverse)
-        self._runs = iter(())
-        self._positions = iter(())
-        self._prefilters = []
+        self._runs = self._positions = _NOTHING
+        self._prefilters = ()
 
-        low, high = row_key(name, ""), table_end(name)
+        # A constraint on the key selects single rows, or narrows the range [low, high).
+        low, high = table.start, table.stop
         exact_addresses: set[str] | None = None
-        equalities: dict[Constraint, Any] = {}
-        required_values: list[tuple[Constraint, set[SqlValue]]] = []
-        for constraint, argument in zip(self._table.planner.plans[int(plan)], arguments, strict=True):
-            operator = constraint.operator
+        for position, constraint in enumerate(table.planner.plans[int(plan)]):
+            operator, argument = constraint.operator, arguments[position]
             if operator == "in" and not isinstance(argument, set | str | None):
                 raise KeyNotText
-
-            # `= NULL` matches no row. Other equalities can use a join index.
-            if argument is None and operator == "eq":
+            if argument is None and operator == "eq":  # `= NULL` matches no row.
                 exact_addresses = set()
-            elif constraint.is_equality and (constraint.column != KEY_COLUMN or argument not in _INFINITIES):
-                equalities[constraint] = argument
-
-            # A prefilter can search for the values that a field must have.
-            values = argument if isinstance(argument, set) else {argument}
-            if constraint.column >= FIRST_FIELD_COLUMN and self._table.may_skip:
-                required_values.append((constraint, values))
-
-            # A constraint on the key selects single rows, or narrows the range [low, high).
             if not constraint.is_on_key:
                 continue
-            if self._table.is_reread and operator in ("eq", "in"):
-                # The first run had a text here, and found its row without a scan.
-                values = {str(value) if type(value) is int else value for value in values}
-            texts = {value for value in values if isinstance(value, str)}
-            if len(texts) < len(values - {None}):
-                continue  # only SQLite knows how text compares with another type
-            addresses = {row_key(name, text) for text in texts}  # none for NULL, which equals nothing
+
+            addresses = table.addresses_of(operator, argument)
+            if addresses is None:
+                continue
+
             # An address with "\0" appended is the next possible one.
             match operator:
                 case "eq" | "is" | "in":
@@ -445,21 +459,24 @@ class Cursor:
                     high = min(high, *(address + "\0" for address in addresses))
 
         if exact_addresses is not None:
-            self._runs = _read_by_address(view, sorted(exact_addresses, reverse=self._reverse))
+            self._runs = _read_by_address(table.view, exact_addresses, self._reverse)
         elif low < high:
-            self._search(self._table.look_up(int(plan), arguments), equalities, required_values, low, high)
+            self._search(int(plan), arguments, low, high)
         self.Next()
 
-    def _search(
-        self,
-        candidates: set[str] | None,
-        equalities: Mapping[Constraint, Any],
-        required_values: Sequence[tuple[Constraint, set[SqlValue]]],
-        low: str,
-        high: str,
-    ) -> None:
+    def _search(self, plan: int, arguments: Sequence[SqlValue | set[SqlValue]], low: str, high: str) -> None:
         """Read [low, high): only the candidates if they are known, else by a JoinIndex, else by a scan."""
-        name, view = self._table.name, self._table.view
+        # Equalities can use a join index, and a prefilter can search for the values that a field must have.
+        equalities: dict[Constraint, Any] = {}
+        required_values: list[tuple[Constraint, set[SqlValue]]] = []
+        for constraint, argument in zip(self._table.planner.plans[plan], arguments, strict=True):
+            if constraint.is_equality and (constraint.column != KEY_COLUMN or argument not in _INFINITIES):
+                equalities[constraint] = argument
+            if constraint.column >= FIRST_FIELD_COLUMN and self._table.may_skip:
+                required_values.append((constraint, argument if isinstance(argument, set) else {argument}))
+
+        view = self._table.view
+        candidates = self._table.look_up(plan, arguments)
         index = self._table.join_index(tuple(equalities)) if candidates is None else None
         if index and index.grow():
             self._runs = index.find(view, list(equalities.values()), low, high, self._reverse)
@@ -470,10 +487,10 @@ class Cursor:
         self._prefilters = [prefilter for prefilter in prefilters if prefilter]
         if candidates is not None:
             addresses = [address for address in candidates if low <= address < high]
-            self._runs = _read_by_address(view, sorted(addresses, reverse=self._reverse))
+            self._runs = _read_by_address(view, addresses, self._reverse)
             return
 
-        blocks_per_read = 4 if (low, high) == (row_key(name, ""), table_end(name)) else 1
+        blocks_per_read = 4 if (low, high) == (self._table.start, self._table.stop) else 1
         runs = view.runs(low, high, reverse=self._reverse, blocks_per_read=blocks_per_read)
         self._runs = index.counted(runs) if index else runs
 
@@ -499,13 +516,19 @@ class Cursor:
     def Column(self, number: int) -> SqlValue:
         if number >= FIRST_FIELD_COLUMN:
             number -= FIRST_FIELD_COLUMN
-            value = self._field(number)
-            affinity = self._table.affinities[number]
-            if type(value) not in affinity.classes:  # HOT PATH: most cells need no call
+            table, fields = self._table, self._fields
+            if fields is None:
+                fields = self._fields = fields_of(self._rows.values[self._position])
+
+            # HOT PATH: most cells need neither `_field` nor `_learn`.
+            spelling = table.only_spellings[number]
+            value = fields[spelling] if spelling in fields else self._field(number, fields)
+            affinity = table.affinities[number]
+            if type(value) not in affinity.classes:
                 self._learn(affinity, value)
-            return self._table.converters[number](value)
+            return table.converters[number](value)
         if number == KEY_COLUMN:
-            return split_row_key(self._rows.keys[self._position])[1]
+            return self._rows.keys[self._position].removeprefix(self._table.start)
         if number == REVISION_COLUMN:
             return self._rows.revisions[self._position]
         return time_text(self._rows.times[self._position])
@@ -531,35 +554,31 @@ class Cursor:
             self._position, self._fields, self._by_fold = position, None, None
             yield [self.Column(column) for column in columns]
 
-    def _field(self, number: int) -> Any:
-        """Return the value of a field in the current row, or its default if the row lacks it.
+    def _field(self, number: int, fields: Mapping[str, Any]) -> Any:
+        """Return the value of a field in the current row's `fields`, or its default if the row lacks it.
 
-        The statement's spelling is tried first, then the declared one, and then any other case.
+        `Column` has tried the statement's spelling, if there is only one. This tries several spellings, then
+        the declared one, and then any other case.
         """
-        if self._fields is None:
-            self._fields = fields_of(self._rows.values[self._position])
         words = self._table.spellings[number]
-        if len(words) == 1 and words[0] in self._fields:  # HOT PATH: the usual case
-            return self._fields[words[0]]
-
         spelling = self._table.fields[number]
         if len(words) > 1:
-            present = [word for word in words if word in self._fields]
+            present = [word for word in words if word in fields]
             if len(present) > 1:
                 raise SameName(())
             spelling = present[0] if present else spelling
-        if spelling in self._fields:
-            return self._fields[spelling]
+        if spelling in fields:
+            return fields[spelling]
 
         if self._table.has_unique_fold[number]:
             if self._by_fold is None:
-                self._by_fold = {fold_of(field): value for field, value in self._fields.items()}
+                self._by_fold = {fold_of(field): value for field, value in fields.items()}
             if self._table.folds[number] in self._by_fold:
                 return self._by_fold[self._table.folds[number]]
-        return self._table.value_of_absent(number, self._fields)
+        return self._table.value_of_absent(number, fields)
 
     def Close(self) -> None:
-        self._runs, self._rows = iter(()), NO_ROWS
+        self._runs, self._rows = _NOTHING, NO_ROWS
 
 
 def _sorts_decimals_by_value(index: IndexCopy, modeled: Mapping[str, Modeled]) -> bool:
@@ -577,9 +596,11 @@ def _spellings_by_fold(sql: str) -> dict[str, list[str]]:
     return spellings
 
 
-def _read_by_address(view: View, addresses: Sequence[str]) -> Iterator[Columns]:
-    for address in addresses:
+def _read_by_address(view: View, addresses: Collection[str], reverse: bool) -> Iterator[Columns]:
+    """Yield those of the rows that exist, one by one, sorted by key."""
+    # HOT PATH of a join, which saves the calls of `sorted` and of `Columns.__new__`.
+    for address in sorted(addresses, reverse=reverse) if len(addresses) > 1 else addresses:
         version = view.get(address)
         if version is not None and version[0] is not None:
             value, revision, time_ns = version
-            yield Columns((address,), (value,), (revision,), (time_ns,))
+            yield tuple.__new__(Columns, ((address,), (value,), (revision,), (time_ns,)))
