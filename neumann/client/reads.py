@@ -48,17 +48,20 @@ async def get(transport: Transport, table: str, key: str, *, stale: bool = False
 async def get_many(transport: Transport, table: str, keys: Iterable[str], stale: bool) -> list[Row | None]:
     """Read rows in concurrent chunks, and return the row or None for each key, in order."""
     table = text("table", table)
-    addresses = [(table, text("a key", key)) for key in arguments.items("keys", keys)]
+    wanted = [text("a key", key) for key in arguments.items("keys", keys)]
     lifetime = transport.lifetime()
     lifetime.check()
 
-    rows = []
-    for start in range(0, len(addresses), READS_AT_ONCE):
-        chunk = addresses[start : start + READS_AT_ONCE]
-        versions = await transport.read_many(chunk, stale)
+    # In the order of their keys, the rows of one block of a table file follow each other. So the node finds
+    # that block in its cache, however small that is.
+    positions = sorted(range(len(wanted)), key=wanted.__getitem__)
+    rows: list[Row | None] = [None] * len(wanted)
+    for start in range(0, len(positions), READS_AT_ONCE):
+        chunk = positions[start : start + READS_AT_ONCE]
+        versions = await transport.read_many([(table, wanted[position]) for position in chunk], stale)
         lifetime.check()
-        for (_, key), version in zip(chunk, versions, strict=True):
-            rows.append(row_of(table, key, version))
+        for position, version in zip(chunk, versions, strict=True):
+            rows[position] = row_of(table, wanted[position], version)
     return rows
 
 

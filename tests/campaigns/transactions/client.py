@@ -89,8 +89,8 @@ class _Link:
         self._client = client
         self._address = address
 
-    async def call(self, method: str, params: Sequence[object]) -> Any:
-        return await self._client.send(self._address, method, params)
+    def call(self, method: str, params: Sequence[object]) -> asyncio.Future[Any]:
+        return asyncio.create_task(self._client.send(self._address, method, params))
 
     def close(self) -> None:
         self.transport = None

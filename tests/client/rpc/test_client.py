@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import neumann
-from neumann.client.rpc import contact
+from neumann.client.rpc import contact, transport
 from neumann.client.rpc.session import Session
 from neumann.errors import (
     BackPressure,
@@ -475,11 +475,46 @@ async def test_many_calls_at_once_take_turns() -> None:
     assert await large == 3
 
 
+@pytest.mark.parametrize("is_silent", [False, True], ids=["refused", "unanswered"])
+async def test_get_many_repeats_only_the_gets_without_a_response(
+    is_silent: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transport, "ATTEMPT_S", 0.2)
+    failure = asyncio.get_running_loop().create_future() if is_silent else Unavailable("no leader")
+    first, third = ((command.pack_value(value), 1, 1) for value in ("first", "third"))
+    responses = iter([first, None, failure, third])
+
+    async with server(lambda _: next(responses)) as address, neumann.connect(address) as db:
+        rows = await db.get_many("t", ["a", "b", "c"])
+
+    assert [row and row.value for row in rows] == ["first", None, "third"]
+
+
+@pytest.mark.integration
+async def test_each_row_of_get_many_counts_toward_the_requests_in_flight() -> None:
+    running_gets = peak_gets = 0
+
+    async def get() -> None:
+        nonlocal running_gets, peak_gets
+        running_gets += 1
+        peak_gets = max(peak_gets, running_gets)
+        await asyncio.sleep(0.01)
+        running_gets -= 1
+
+    keys = [str(number) for number in range(contact._REQUESTS_MAX)]
+    async with server(lambda _: asyncio.ensure_future(get())) as address, neumann.connect(address) as db:
+        results = await asyncio.gather(*(db.get_many("t", keys) for _ in range(4)))
+
+    assert results == [[None] * len(keys)] * 4
+    assert 1 < peak_gets <= contact._REQUESTS_MAX
+
+
 async def test_no_call_ignores_its_time() -> None:
     """Bug: a query waited 35 s for a silent server, and a snapshot 65 s, regardless of timeout_s."""
     never: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
     async with server(lambda _: never) as address, neumann.connect(address, timeout_s=0.3) as db:
         calls = [db.get("t", "k"), db.query("SELECT 1"), db.snapshot(), db.restore_point("x"), db.tables()]
+        calls.append(db.get_many("t", ["a", "b"]))
         puts = [db.put("t", "k", n) for n in range(3 * SESSION_SERIALS_MAX)]
         async with asyncio.timeout(5):
             results = await asyncio.gather(*calls, *puts, return_exceptions=True)
