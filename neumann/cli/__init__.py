@@ -36,6 +36,7 @@ What commands work on:
     data_directory.py    finds a node's data directory, and guards changes to it
     running_cluster.py   queries the running cluster for its timeline and archive
     store_repository.py  the repository of a stopped store in --data-dir
+    node_repository.py   the repository of the node in --admin
     row_keys.py          --key-json, and how tuple keys are shown
     http_client.py       the client of a node's HTTP port
     connecting.py        the client for commands that use the Python API

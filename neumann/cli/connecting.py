@@ -8,11 +8,11 @@ import ssl
 import click
 
 from neumann.cli import settings
-from neumann.cli.call import Call
+from neumann.cli.call import TOKEN_VARIABLE, Call
 from neumann.client import Client, arguments
 from neumann.env import local
 from neumann.env.tls import Credentials
-from neumann.errors import RefusedByState
+from neumann.errors import BadInput, RefusedByState
 from neumann.format.names import Paths
 from neumann.format.status import StatusView
 from neumann.sync.store import Store
@@ -28,6 +28,12 @@ def connect(call: Call, addresses: str | None = None) -> Store:
     if call.is_local:
         assert call.node_dir is not None
         return Store(Client([local.SCHEME + settings.absolute(call.node_dir)], call.timeout_s, writer=writer))
+
+    if addresses and call.has_token_from_variable:
+        raise BadInput(
+            f"the token in {TOKEN_VARIABLE} is only for the nodes in NEUMANN_ADMIN, and not for --connect",
+            remedy="give --token-file, or leave out --connect",
+        )
 
     contact = arguments.addresses(addresses or _member_addresses(call.status()))
     context = None

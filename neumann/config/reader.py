@@ -28,7 +28,9 @@ _KEYS: dict[str, dict[str, Field[Any]]] = {
     name: {f.name: f for f in fields(section)} for name, section in SECTIONS.items()
 }
 
-_NON_KEY_VARIABLES = frozenset({"NEUMANN_CONFIG", "NEUMANN_ADMIN", "NEUMANN_SSH"})
+_NON_KEY_VARIABLES = frozenset(
+    {"NEUMANN_CONFIG", "NEUMANN_ADMIN", "NEUMANN_ADMIN_CA_FILE", "NEUMANN_ADMIN_TOKEN_FILE", "NEUMANN_SSH"}
+)
 _INTENDED_NAMES = {
     words.replace("_", ""): f"NEUMANN_{section}__{key}".upper()
     for section, keys in _KEYS.items()

@@ -161,12 +161,15 @@ class TakeBackupRequest(RepositoryRequest):
     count: CountedSnapshot
     info: ClusterInfoReply
     """The description of the cluster, which the repository stores as `cluster/info`."""
+    name: NotRequired[str]
 
 
 class TakeBackupResult(TypedDict):
     id: str
     rows: int
     moved_bytes: int
+    bytes: int
+    time_ns: int
     repaired: NotRequired[Sequence[str]]
     """The backups whose corrupt table files were replaced."""
 

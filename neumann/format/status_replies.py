@@ -227,4 +227,5 @@ class StatusReply(TypedDict, total=False):
     backup_settings: BackupSettingsJson
     certificate_expires: str | None
     encryption_key_file: str
+    repository: str
     served_by: str

@@ -46,6 +46,11 @@ def digest(token: str) -> str:
 def parse_token(text: str, path: str) -> str:
     """Return the token in `text`, the content of the file `path`. An error never quotes that content."""
     token = text.strip()
+    if re.fullmatch(r"token +\S+\s+line .*", token):
+        raise ConfigError(
+            f"{path} holds the whole output of token-create",
+            remedy='keep only the word after "token"; the other line belongs in the tokens_file of the nodes',
+        )
     if not token or not token.isascii() or not token.isprintable() or " " in token:
         raise ConfigError(f"{path} does not hold one word", remedy="write only the token into it")
     return token

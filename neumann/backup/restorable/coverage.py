@@ -105,7 +105,7 @@ def cluster_in(status: StatusView) -> ClusterView:
         archived,
         Running(archived.timeline, status.is_serving, archived.cluster_id),
         is_caught_up=is_caught_up,
-        repositories=frozenset(filter(None, (protect, repo))),
+        repositories=frozenset(filter(None, (protect, repo, status.repository))),
     )
 
 

@@ -46,6 +46,7 @@ def snapshot(call: Call, no_wait: bool) -> None:
 def snapshot_list(call: Call, directory: str | None) -> None:
     """List the published snapshots of a node, or the copies at another location, newest first."""
     if directory is None:
+        call.require_one_node()
         snapshots = cast("SnapshotListReply", call.node.get("/admin/snapshots").body)["snapshots"]
     else:
         with open_backends() as files:

@@ -85,7 +85,8 @@ class SimulatedCluster(Scenario):
 
     def request_backup(self):
         """Tell the leader's schedule to take a backup soon."""
-        self.world.leader().node.host.protector.request_backup()
+        host = self.world.leader()
+        host.process.run(host.node.host.protector._update_leadership).schedule.request_backup()
 
     async def backup_now(self):
         """Run the admin operation `backup_now` on the leader."""

@@ -56,7 +56,7 @@ async def test_the_snapshot_stays_until_its_upload_ends(cluster):
 
     # Each snapshot prunes older ones, which must not make the running backup fail.
     await cluster.world.write()
-    host.node.host.protector.request_backup()
+    cluster.request_backup()
     while cluster.manifests() == before:
         await cluster.call("snapshot")
         assert not host.node.replica.metrics.protected.failures["backup-create"]

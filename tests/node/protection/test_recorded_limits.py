@@ -128,7 +128,7 @@ async def test_a_backup_does_not_replace_a_deleted_record_with_a_shorter_limit(c
 
     [record] = cluster.keys("cluster/config.json")
     del cluster.world.storage.objects[record]
-    leader.node.host.protector.request_backup()
+    cluster.request_backup()
     await asyncio.sleep(8)
 
     assert recorded_days(cluster) == 90

@@ -48,7 +48,7 @@ async def removed_during_a_verification(cluster, monkeypatch):
     leader = await leader_of_two(cluster)
     monkeypatch.setattr(Schedule, "_verify", never_finish)
     await cluster.world.write()
-    leader.process.run(leader.node.host.protector.request_backup)
+    cluster.request_backup()
     await asyncio.sleep(10)
     assert len(cluster.keys("/manifest")) == 2
 

@@ -127,7 +127,7 @@ async def test_old_log_is_skipped_with_few_listings(cluster, restores):
         await asyncio.sleep(10)
         await cluster.segments(60)
     host = cluster.world.leader()
-    host.node.host.protector.request_backup()
+    cluster.request_backup()
     await asyncio.sleep(14)
 
     # A probe lists only a few of them.

@@ -192,7 +192,7 @@ async def test_a_backup_without_any_log_is_not_safe(cluster, kind):
     host.process.run(host.node.take_config, replace(host.config, backup=backup))
     await cluster.world.write()
     await asyncio.sleep(1)
-    host.process.run(host.node.host.protector.request_backup)
+    cluster.request_backup()
     await asyncio.sleep(10)
 
     # All log is lost, so a restore of `latest` fails.

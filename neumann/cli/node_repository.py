@@ -1,0 +1,57 @@
+"""Finds the repository of the node that --admin names, for a command that only reads backups."""
+
+from __future__ import annotations
+
+from neumann.backends.location import is_relative, normalize, parse
+from neumann.cli.call import Call
+from neumann.cli.command_line import this_command
+from neumann.config import is_loopback
+from neumann.errors import BadInput, NeumannError
+from neumann.format.status import StatusView
+from neumann.remedy import current_flags, set_process_flags
+
+
+def node_repository(call: Call) -> str:
+    """Return the location of the node's repository, or "" if it reports none.
+
+    Raises BadInput if only that node can reach it by this name. A directory of the same name on this machine
+    may be an old copy, which no check of its content would tell from a repository that lags.
+    """
+    try:
+        status = call.cached_status
+    except NeumannError as error:
+        error.message = f"no repository is named, and the node has not reported its own: {error.message}"
+        error.remedy = f"give --repo R, which needs no node; or: {error.remedy or 'try again'}"
+        raise
+
+    location = _reported_location(status)
+    if not location:
+        return ""
+    if _depends_on_machine(location):
+        raise BadInput(
+            f"the repository {location} is a path on the machine of {status.served_by or call.node.url}",
+            remedy="name it with --repo HOST:PATH, which uses ssh; or, if this machine has the same storage "
+            f"at that path, run {this_command(repo=location)}",
+        )
+
+    # A printed command may change the repository, and would then not ask the node for it.
+    set_process_flags(current_flags()._replace(repo=location))
+    return normalize(location, "the node's repository")
+
+
+def _reported_location(status: StatusView) -> str:
+    if status.repository is not None:
+        return status.repository
+
+    # A node of 0.16.0 relays only what its leader uses.
+    if (leader := status.leader) is None:
+        return ""
+    return leader.protect or (leader.repository.location if leader.repository is not None else "")
+
+
+def _depends_on_machine(location: str) -> bool:
+    """Return whether a location is a local path, or reaches its own machine through ssh."""
+    if is_relative(location) or location.startswith(("/", "~")):
+        return True
+    ssh_host = parse(location, "the node's repository").root.removesuffix(":").rpartition("@")[2]
+    return is_loopback(ssh_host)
