@@ -88,8 +88,8 @@ def test_preview_revert_and_undo_by_the_printed_commands(admin, run, db, tmp_pat
     assert contents(db, "orders") == damaged
     assert not undo.exists()
 
-    # With --skip-conflicts it reverts the other rows.
-    done = admin(*confirm, "--skip-conflicts")
+    # The command of a new preview reverts the other rows. Bug: it lacked --skip-conflicts, and so failed too.
+    done = admin(*printed_command(admin(*(word for word in confirm if word != "--confirm"))))
     assert contents(db, "orders") == {**good, "later": pack_value(2)}
     assert "orders/later" in done.out
     assert undo.stat().st_mode & 0o777 == 0o600
