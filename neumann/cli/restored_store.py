@@ -7,7 +7,9 @@ the default port may be another one.
 
 from __future__ import annotations
 
+import contextlib
 import os
+import socket
 
 from neumann.cli import settings
 from neumann.cli.call import Call
@@ -56,9 +58,7 @@ def clone_flags(call: Call, node_id: str, data_dir: str, to: str) -> NodeFlags:
     if config is None and is_embedded:
         return NodeFlags(data_dir=root, socket_dir=root)
     if config is None:
-        # Without --repo, a command would use that of the original's configuration.
-        has_repository = call.config is not None and call.config.backup.repo
-        return NodeFlags(data_dir=root, admin=UNKNOWN_ADMIN, repo="REPO" if has_repository else "")
+        return NodeFlags(data_dir=root, admin=UNKNOWN_ADMIN)
 
     # The clone is about to get another repository.
     flags = _configured_flags(call, config, is_embedded=is_embedded)._replace(repo="", key_file="")
@@ -69,17 +69,19 @@ def clone_flags(call: Call, node_id: str, data_dir: str, to: str) -> NodeFlags:
     return flags
 
 
-def explain_placeholders(call: Call, flags: NodeFlags, *, is_clone: bool = False) -> list[str]:
+def free_local_addresses(count: int) -> list[str]:
+    """Return addresses on loopback whose ports are free now, and so are not the original's."""
+    with contextlib.ExitStack() as stack:
+        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)]
+        return [f"127.0.0.1:{server.getsockname()[1]}" for server in servers]
+
+
+def explain_placeholders(call: Call, flags: NodeFlags) -> list[str]:
     """Return the line that says what to put for the placeholders in these flags, if they have any."""
     if flags.admin != UNKNOWN_ADMIN:
         return []
 
-    if is_clone:
-        meaning = f"URL is the clone's own admin address, by default {_url_of(Config())}"
-    else:
-        meaning = f"URL is the node's admin address, by default {_url_of(call.config or Config())}"
-    if flags.repo:
-        meaning += ", and REPO is its own repository"
+    meaning = f"URL is the node's admin address, by default {_url_of(call.config or Config())}"
     return [
         f"{meaning}. For an embedded store, replace --admin URL with --data-dir {shell_word(flags.data_dir)}"
     ]

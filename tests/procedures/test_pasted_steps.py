@@ -257,7 +257,8 @@ def test_a_clone_in_its_configured_directory(site, source, steps_of, paste, tmp_
 
     assert re.search("1\\. .*repository of its own", steps)
     site.configure("backup", "protect", site.repo)
-    with site.running("--config", site.config):
+    [start] = re.findall(": neumann (.*)", steps)
+    with site.running(*shlex.split(start)):
         assert paste(steps, **original) == ["resume-writes", "archive-check"]
 
 
@@ -282,10 +283,19 @@ def test_a_clone_in_another_directory_uses_nothing_of_the_original(site, source,
     steps = steps_of("restore", "--until", "latest", *options)
 
     assert str(original.config) not in steps
-    site.configure("backup", "protect", site.repo)
-    filled_in = steps.replace("URL", site.admin_url).replace("REPO", shlex.quote(str(site.repo)))
+    to_try, _, to_keep = steps.partition("To keep it")
+    [start] = re.findall(": neumann (.*)", to_try)
+    site.admin_port = int(start.rpartition(":")[2])
+    with site.running(*shlex.split(start), environ={"NEUMANN_CONFIG": str(original.config)}):
+        assert paste(to_try, NEUMANN_CONFIG=str(original.config)) == ["resume-writes"]
+        site.must_request("PUT", "/kv/t/k", 2)
+
+    site.admin_port = int(site.admin_listen.rpartition(":")[2])
+    site.configure("wal", "archive_command", site.archive_command)
+    filled_in = to_keep.replace("FILE", shlex.quote(str(site.config)))
+    filled_in = filled_in.replace("REPO", shlex.quote(str(site.repo)))
     with site.running("--config", site.config):
-        assert paste(filled_in, NEUMANN_CONFIG=str(original.config)) == ["resume-writes", "archive-check"]
+        assert paste(filled_in, NEUMANN_CONFIG=str(original.config)) == ["backup", "archive-check"]
 
 
 def test_a_clone_of_an_embedded_store(site, source, steps_of, paste, tmp_path):

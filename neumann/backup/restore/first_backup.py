@@ -26,7 +26,7 @@ ADOPTED_SNAPSHOT = "init-cluster"
 _READ_TIMEOUT_S = 3.0
 
 
-def own_repository(config: Config) -> str:
+def configured_repository(config: Config) -> str:
     """Return the location of the node's repository, or "" if its configuration does not show one."""
     location = config.backup.repo or copy_command.repository(config.wal.archive_command)
     return location and resolve(location)
@@ -38,7 +38,7 @@ def may_lack_base_after_restore(plan: RestorePlan, config: Config | None) -> boo
     if uses_unarchived_log and not plan.destination.protect:
         return True
 
-    repository = own_repository(config) if config is not None else ""
+    repository = configured_repository(config) if config is not None else ""
     if not repository:  # A node that had data here is not at a new site.
         return not plan.set_aside_bytes
     return plan.request.repo != repository and plan.request.wal_dir != f"{repository}/{WAL}"
@@ -53,7 +53,7 @@ def may_lack_base_after_init(disk: Disk, history: History, config: Config) -> bo
         return True
 
     # A member continues with its own log. Its directory may also have been moved to a new site.
-    repository = own_repository(config)
+    repository = configured_repository(config)
     if not repository.startswith("/"):  # A remote repository is not read just for this advice.
         return not config.backup.protect
     if config.backup.protect:

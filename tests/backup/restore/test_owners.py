@@ -1,8 +1,10 @@
-"""A restore that root runs, and that does not finish, leaves nothing that locks out the service's user."""
+"""A restore that root runs, even if it does not finish, leaves nothing that locks out the service's user."""
 
 import errno
 import os
+import re
 import shutil
+import subprocess
 
 import pytest
 
@@ -87,3 +89,47 @@ def test_a_refused_restore_keeps_the_owners_of_a_running_node(data, run_failing_
         assert owners(data) == before
     finally:
         lock.release()
+
+
+# --- a data directory that does not exist yet ----------------------------------------------------
+
+
+@pytest.fixture
+def restore(tmp_path, monkeypatch):
+    """`restore(*options)` runs the command on a repository. home/ belongs to the user `nobody`."""
+    Months(tmp_path).pass_days(1)
+    (tmp_path / "home").mkdir()
+    shutil.chown(tmp_path / "home", "nobody")
+    words = ["restore", "--repo", tmp_path / "repo", "--until", "latest", "--node-id", "n1"]
+    return lambda *options: run_admin([*words, *options], {}, monkeypatch)
+
+
+def test_a_new_directory_goes_to_the_owner_of_its_parent(restore, tmp_path):
+    """Bug: it stayed root's, and the service could not start."""
+    ended = restore("--data-dir", tmp_path / "home/new/data")
+
+    assert ended.code == 0, ended
+    assert {path.owner() for path in (tmp_path / "home").rglob("*")} == {"nobody"}
+    assert "chown" not in ended.out
+
+
+@pytest.mark.parametrize(("parent", "owner"), [("srv", "nobody"), ("home/link", "root")])
+def test_a_clone_goes_to_the_originals_owner_except_through_a_link(restore, tmp_path, parent, owner):
+    (tmp_path / "srv").mkdir()
+    (tmp_path / "home/link").symlink_to(tmp_path / "srv")
+    (tmp_path / "original.toml").write_text(f'[node]\nid = "n1"\ndata_dir = "{tmp_path}/home"\n')
+    options = "--config", tmp_path / "original.toml", "--as-new-cluster"
+
+    ended = restore(*options, "--to", tmp_path / parent / "clone")
+
+    assert ended.code == 0, ended
+    assert {path.owner() for path in (tmp_path / "srv").rglob("*")} == {owner}
+    assert (tmp_path / "srv").owner() == "root"
+
+
+def test_without_a_known_user_the_steps_give_the_directory_away(restore, tmp_path):
+    ended = restore("--data-dir", tmp_path / "new data")
+
+    [command] = re.findall("chown .*", ended.out)
+    subprocess.run(command.replace("USER", "nobody"), shell=True, check=True)
+    assert {path.owner() for path in (tmp_path / "new data").rglob("*")} == {"nobody"}
