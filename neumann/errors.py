@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from neumann.error_flags import IN_REPOSITORY, LOST_DIRECTORY
+from neumann.remedy import end_lines_at_commands
 
 
 class NeumannError(Exception):
@@ -25,8 +26,17 @@ class NeumannError(Exception):
         self.remedy = remedy
         self.detail: dict[str, object] = detail or {}
 
+    @property
+    def remedy(self) -> str:
+        """How to fix the error, or "". Each command in it ends its line."""
+        return end_lines_at_commands(self._remedy)
+
+    @remedy.setter
+    def remedy(self, text: str) -> None:
+        self._remedy = text
+
     def __str__(self) -> str:
-        return f"{self.message}; {self.remedy}" if self.remedy else self.message
+        return end_lines_at_commands(f"{self.message}; {self._remedy}" if self._remedy else self.message)
 
 
 class BadInput(NeumannError):

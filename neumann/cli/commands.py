@@ -231,7 +231,7 @@ def _exit_with(error: NeumannError) -> None:
         body = {"error": error.message, "code": error.code, "remedy": error.remedy, "detail": error.detail}
         sys.stderr.write(output.one_line(json.dumps(body, ensure_ascii=False)) + "\n")
     else:
-        sys.stderr.write(f"neumann-admin: {output.one_line(error)}\n")
+        sys.stderr.write(f"neumann-admin: {output.message(error)}\n")
     sys.exit(error.exit_code)
 
 

@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from neumann.progress import UNKNOWN
+from neumann.remedy import split_after_commands
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
@@ -135,6 +136,11 @@ def one_line(text: object) -> str:
     return _CONTROL.sub(_escaped, str(text))
 
 
+def message(text: object, indent: int = 2) -> str:
+    """Escape an error or a remedy like `one_line`, but continue on an indented line after each command."""
+    return f"\n{' ' * indent}".join(map(one_line, split_after_commands(str(text))))
+
+
 def _escaped(match: re.Match[str]) -> str:
     return json.dumps(match[0])[1:-1]
 
@@ -171,7 +177,7 @@ def fields(body: Mapping[str, object]) -> str:
 
 def labelled(label: str, *lines: str) -> list[str]:
     """Indent these lines to one column, with the label before the first."""
-    return [f"{'' if number else label:<10} {one_line(line)}" for number, line in enumerate(lines)]
+    return [f"{'' if number else label:<10} {message(line, 11)}" for number, line in enumerate(lines)]
 
 
 def count(number: object) -> str:
@@ -261,7 +267,7 @@ def draw(line: str) -> None:
 
 def remark(text: str) -> None:
     """Print one line to standard error. A progress bar continues below it."""
-    sys.stderr.write((_CLEAR_LINE if sys.stderr.isatty() else "") + one_line(text) + "\n")
+    sys.stderr.write((_CLEAR_LINE if sys.stderr.isatty() else "") + message(text) + "\n")
 
 
 def bar(what: str, done: int, total: int, elapsed_s: float, in_bytes: bool = False) -> str:

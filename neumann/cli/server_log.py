@@ -14,10 +14,10 @@ from neumann.format.times import time_text
 
 
 class _TextFormatter(logging.Formatter):
-    """Formats a record as one line of text, followed by its traceback if it has one."""
+    """Formats a record as a line of text, which continues on the next after a command, and any traceback."""
 
     def format(self, record: logging.LogRecord) -> str:
-        message = output.one_line(record.getMessage())
+        message = output.message(record.getMessage())
         line = f"{_timestamp(record)} {record.levelname:<7} {record.name}: {message}"
         if not record.exc_info:
             return line

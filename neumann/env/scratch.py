@@ -90,7 +90,7 @@ def scratch_file() -> IO[bytes]:
 def naming_full_tmpdir(directory: str = "") -> AbstractContextManager[None]:
     """Name the directory of an anonymous file if its disk is full. The default is that of `scratch_file`."""
     return naming_full_disk(
-        directory or _scratch_root(), advice="set TMPDIR to a directory with more disk space"
+        directory or _scratch_root(), hint="set TMPDIR to a directory with more disk space"
     )
 
 

@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from logging import INFO, WARNING
 
 from neumann.env.loggers import get_logger
 from neumann.format.status import Problem, ProtectionStatus
+from neumann.node.discovery.quorum_loss import Advice
 from neumann.node.lifecycle.host import Host
 from neumann.node.replica.replica import Replica
 from neumann.node.status.members import heard_lately
@@ -148,7 +150,11 @@ class ChangeLog:
 
     def _log_verdict(self, replica: Replica | None) -> None:
         """Log a change of the verdict. A node that does not lead only knows whether it serves."""
-        serves, reason, remedy = self._host.serving()
+        serves, reason, advice = self._host.diagnose()
+        if isinstance(advice, Advice) and self._host.on_disk.is_empty:
+            # At a first start, the other nodes are merely late. The status has the steps for their loss.
+            advice = replace(advice, if_lost=())
+        remedy = str(advice)
 
         # `state` omits the counts and ages in a reason, so that they do not count as a change.
         state: object

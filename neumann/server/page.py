@@ -72,7 +72,7 @@ def _command_parts(config: Config) -> dict[str, str]:
 
     texts = {
         "options": json.dumps(options),
-        "rejoin": admin_command("rejoin", on=another_node()),
+        "rejoin": admin_command("rejoin", on=another_node().public()),
         "status": admin_command("status", on=calling),
     }
     return {marker: html.escape(text) for marker, text in texts.items()}

@@ -103,7 +103,7 @@ def test_wal_list_shows_all_timelines_and_how_to_restore_a_superseded_one(
     # The text has a command that restores the superseded timeline.
     (line,) = [line for line in admin(*words).out.splitlines() if line.startswith("superseded")]
     assert superseded["left_out_since"] in line
-    printed_options = line.partition("neumann-admin restore ")[2].partition(",")[0].split()
+    printed_options = line.partition("neumann-admin restore ")[2].split()
     options = ("--wal-dir", cluster.archive, "--to", tmp_path / "r")
     assert admin("restore", *printed_options, *options).code == 0
     assert rows_in(DISK, f"{tmp_path}/r") == cluster.rows

@@ -83,12 +83,13 @@ def test_status_prints_one_recovery_step_to_a_line(tmp_path, admin):
         summary = admin("status", "--admin", survivor.admin_url).out
         details = admin("cluster-status", "--admin", survivor.admin_url).out
 
-    # `status` prints the remedy as steps, and `cluster-status` as one line.
+    # `status` prints the remedy as steps, and `cluster-status` breaks the line only after a command.
     first, *_, condition, stop, restore, start = map(str.strip, summary.partition("remedy:")[2].splitlines())
     assert first.startswith("start n2 at ")
     assert condition == "if n2, n3 are permanently lost:"
     assert stop == "stop n1"
     assert start == "start n1"
     assert restore.startswith(f"on n1: neumann-admin restore --repo '{repo}' ")
-    assert f"; {restore.removeprefix('on n1: ')} on n1; " in remedy
-    assert details.splitlines()[-1] == f"remedy: {remedy}"
+    assert f"; {restore};\n" in remedy
+    printed = [line.strip() for line in details.partition("remedy:")[2].splitlines()]
+    assert printed == remedy.split(";\n")

@@ -4,6 +4,7 @@ A rejoin discards a member's state, so that it gets the cluster's again. The com
 members, and needs the member's certificate for that.
 """
 
+import re
 import shlex
 import shutil
 from contextlib import ExitStack
@@ -23,8 +24,8 @@ def printed_rejoin(db):
     """Return the arguments of the `rejoin` that this member advises, or none if it has other advice."""
     with pytest.raises(Unavailable) as refusal:
         db.ready(wait_s=0.1)
-    command = refusal.value.remedy.partition(" on n3")[0]
-    return shlex.split(command)[1:] if command.startswith("neumann-admin rejoin") else []
+    advised = re.match("on n3[^;]*: neumann-admin (rejoin [^;]*)", refusal.value.remedy)
+    return shlex.split(advised[1]) if advised else []
 
 
 def test_the_printed_rejoin_works_as_long_as_the_members_can_be_asked(tmp_path):

@@ -20,6 +20,7 @@ import neumann.sync
 from tests.campaigns.advice.steps import parse_remedy
 from tests.support.bits import flip
 from tests.support.cluster import BIN, Cluster, Member, must, run
+from tests.support.printed_commands import last_message
 
 pytestmark = pytest.mark.integration
 
@@ -74,7 +75,7 @@ def start_until_refused(member: Member) -> str:
     assert member.process is not None
     member.process.wait(20)
     member.process = None
-    return member.log.read_text().splitlines()[-1]
+    return last_message(member.log)
 
 
 def remedy_of(member: Member) -> str:

@@ -48,9 +48,9 @@ def follow(cluster, text):
 
         for member in members:
             if command:
-                printed = member.must_admin(
-                    *shlex.split(command.replace("FILE", str(member.config))), timeout_s=330
-                )
+                # These nodes share a machine, so their configurations cannot have the same path.
+                own = command.replace(str(cluster["n1"].config), str(member.config))
+                printed = member.must_admin(*shlex.split(own), timeout_s=330)
             elif prose.startswith("stop "):
                 member.stop()
             elif prose.startswith("start "):

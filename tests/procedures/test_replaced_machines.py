@@ -196,7 +196,7 @@ def test_a_majority_is_lost(cluster: Cluster, node_id: str) -> None:
     lose_disks(*(member for member in cluster.members if member is not survivor))
 
     # Take the restore command from the survivor's status.
-    command = re.compile(rf"neumann-admin (restore .*?) on {node_id}")
+    command = re.compile(rf"on {node_id}[^;]*: neumann-admin (restore [^;\n]*)")
     cluster.wait_for(lambda status: bool(command.search(status["remedy"])), "the remedy is a restore")
     restore = shlex.split(command.findall(survivor.admin("cluster-status").out)[0])
     survivor.stop()

@@ -12,6 +12,7 @@ The safety checkers run all the time, as in scenario.py. `scripts/campaign sim -
 from __future__ import annotations
 
 import asyncio
+import re
 from dataclasses import replace
 from itertools import permutations
 from random import Random
@@ -206,7 +207,7 @@ async def follow_remedies(world: World) -> None:
             if machine.node is None:
                 continue
             _, _, remedy = machine.node.serving()
-            if not remedy.startswith("neumann-admin rejoin"):
+            if not re.match(r"(on [^:;]*: )?neumann-admin rejoin", remedy):
                 continue
 
             process, node = machine.running

@@ -3,9 +3,11 @@
 For the tests which check that a command names its store.
 """
 
+import re
 import subprocess
 from collections.abc import Sequence
 from dataclasses import fields
+from pathlib import Path
 from typing import Any
 
 import click
@@ -19,6 +21,11 @@ def split_by_bash(commands: Sequence[str]) -> list[list[str]]:
     script = "neumann-admin() { printf '%s\\0' \"$@\"; printf '\\1'; }\n" + "\n".join(commands)
     output = subprocess.run(["bash"], input=script, capture_output=True, text=True, check=True).stdout
     return [line.split("\0")[:-1] for line in output.split("\1")[:-1]]
+
+
+def last_message(log: Path) -> str:
+    """Return the last message in a log. Its lines, which end at commands, are joined by "; "."""
+    return re.sub(r"\n  (?=\S)", "; ", log.read_text()).splitlines()[-1]
 
 
 def parse(words: Sequence[str], *, is_lenient: bool = False) -> click.Context:

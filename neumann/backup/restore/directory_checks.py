@@ -89,5 +89,5 @@ def _check_own_cluster(env: Env, paths: Paths, plan: RestorePlan) -> None:
             f"{paths.root} is a member of cluster {identity.cluster_id.hex()}, and the archive is of "
             f"{cluster_id.hex()}",
             remedy="find out which of them has your rows, for example by restoring with --to DIR; if it "
-            f"is the archive, {rejoin} sets the state of this directory aside",
+            f"is the archive, set the state of this directory aside: {rejoin}",
         )

@@ -96,6 +96,6 @@ def warning(disk: Disk, config: Config) -> str:
     return (
         f"{root} is a protected store, but is open without protect: its writes reach no repository until it "
         "is opened with protect again. Unless it is a copy, pass protect and the application's other "
-        'settings to open. To end protection on purpose, call archive_stop("unprotected"), or run '
-        f"`{stop}` while the store is open, and then run `{shlex.join(['rm', '-f', *notes])}` on each member"
+        'settings to open. To end protection on purpose, call archive_stop("unprotected"), or, while the '
+        f"store is open, run {stop}; then, on each member: {shlex.join(['rm', '-f', *notes])}"
     )

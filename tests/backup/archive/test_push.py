@@ -147,9 +147,7 @@ def test_the_remedy_names_a_history_file_that_is_there(node: Node[SimDisk]) -> N
     with raises_with(RefusedByState, "missing_history") as refused:
         push_to(node.disk, node.segments[0])
     history_name = name_of(node.history_path)
-    assert (
-        f"wal-push --create DATA_DIR/raft/{history_name} {ARCHIVE}, with the data dir" in refused.value.remedy
-    )
+    assert f"wal-push --create DATA_DIR/raft/{history_name} {ARCHIVE};\nDATA_DIR is" in refused.value.remedy
 
     # With one, it has the real path, also for a segment in the node's scratch directory.
     node.disk.rename(away, node.history_path)

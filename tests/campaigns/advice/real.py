@@ -28,6 +28,7 @@ from tests.support.bits import flip
 from tests.support.cluster import BIN, Cluster, CommandResult, Member, run
 from tests.support.polling import wait_until
 from tests.support.ports import free_ports
+from tests.support.printed_commands import last_message
 
 SECTIONS = {
     "raft": {"election_timeout_ms": 500, "heartbeat_ms": 100},
@@ -238,11 +239,11 @@ class RealDeadEnd:
     # The operator.
 
     def _complaint_of(self, member: Member) -> _Complaint:
-        """Return what /health reports. For a server that has exited, the reason is its last log line."""
+        """Return what /health reports. For a server that has exited, the reason is its last message."""
         if member.process is None:
             return _Complaint()
         if not member.is_running():
-            return _Complaint(reason=member.log.read_text().splitlines()[-1])
+            return _Complaint(reason=last_message(member.log))
 
         try:
             response = member.request("GET", "/health", timeout_s=5)
@@ -299,7 +300,7 @@ class RealDeadEnd:
             member = self.random.choice(waiting)
             reason, remedy = self._complaint_of(member)
             if not remedy and not member.is_running():
-                _, _, remedy = reason.partition("; ")  # Its last log line ends with the remedy.
+                _, _, remedy = reason.partition("; ")  # Its last message ends with the remedy.
             self.story.append(f"{member.id}: {reason}; {remedy}")
             has_acted = self._run_remedy(remedy, member)
             if not has_acted and "off" not in self.fates.values():
@@ -346,11 +347,14 @@ class RealDeadEnd:
             self.story.append(f"{member.id}: `peers` gets {step.words}")
             self._configure(member)
             if member.is_running():
-                self._do_step(Step("type", (member.id,), "reload --config FILE"), member)
+                self._do_step(Step("type", (member.id,), f"reload {config_option(member)}"), member)
         elif step.action == "type":
-            # The operator fills in the placeholder of a node that has not reported its options, and confirms
-            # any prompt.
-            words = step.words.replace("--config FILE", config_option(member))
+            # A command for a node that has not reported its options has the path of another's configuration,
+            # which cannot be the same on one machine. The operator corrects that, and confirms any prompt.
+            words = step.words
+            if words.startswith(("member-add", "reload")):
+                for other in self.cluster.members:
+                    words = words.replace(config_option(other), config_option(member))
             yes = "" if words.startswith(("member-", "reload")) else " --yes"
             ended = self._shell(f"neumann-admin {words}{yes}")
             output = (ended.out + ended.err).strip().replace("\n", " | ")

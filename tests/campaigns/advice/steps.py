@@ -2,7 +2,7 @@
 
 neumann/node/discovery/quorum_loss.py has the grammar. An example:
 
-    start n2 at n2:7878; if n2 is permanently lost: stop n1; neumann-admin rejoin on n1
+    start n2 at n2:7878; if n2 is permanently lost: stop n1; on n1: neumann-admin rejoin
 
 The operator knows only what the line says, and whether its conditions are true.
 """
@@ -18,7 +18,7 @@ INTENTIONS = ("to accept it", "to replace the older timeline")
 
 _CONDITION = re.compile(r"((?:if|to|while) [^:;]*): ")
 _RELAYED = re.compile(r"(n[0-9]) advises \([^()]*\): ")
-_ON_NODES = re.compile(r"(.*) on (n[0-9](?:, n[0-9])*)")
+_ON_NODES = re.compile(r"on (n[0-9](?:, n[0-9])*)(?:, which .*?)?: (neumann-admin .*)")
 _NAMES = re.compile(r"n[0-9](, n[0-9])*")
 _ADDRESSES = re.compile(r"(n[0-9]) at ([^ ,]+)")
 _SET_PEER = re.compile(r'set "(\S+)" in `peers` on (n[0-9](?:, n[0-9])*)')
@@ -47,7 +47,7 @@ def parse_remedy(line: str, here: str, holds: Callable[[str], bool]) -> Iterator
     skipped.
     """
     is_wanted = True
-    for piece in filter(None, line.split("; ")):
+    for piece in filter(None, re.split(r";\s", line)):
         part = piece
         if relayed := _RELAYED.match(part):  # The rest of the line comes from that node.
             here = relayed[1]
@@ -57,7 +57,7 @@ def parse_remedy(line: str, here: str, holds: Callable[[str], bool]) -> Iterator
             is_wanted = holds(condition[1])
             part = part[condition.end() :]
 
-        if is_wanted and (step := _parse_step(_REMARK.sub("", part), here)) is not None:
+        if is_wanted and (step := _parse_step(part, here)) is not None:
             yield step
 
 
@@ -66,16 +66,16 @@ def _parse_step(part: str, here: str) -> Step | None:
     if set_peer := _SET_PEER.match(part):
         return Step("set peer", tuple(set_peer[2].split(", ")), set_peer[1])
 
-    words = part
+    words = _REMARK.sub("", part)
     nodes = (here,)
     if on_nodes := _ON_NODES.fullmatch(part):
-        words = on_nodes[1]
-        nodes = tuple(on_nodes[2].split(", "))
+        nodes = tuple(on_nodes[1].split(", "))
+        words = on_nodes[2]
     action, _, rest = words.partition(" ")
 
     if action == "neumann-admin":
         return Step("type", nodes, rest)
-    if action == "start" and (names_and_addresses := _ADDRESSES.findall(part)):
+    if action == "start" and (names_and_addresses := _ADDRESSES.findall(words)):
         names, addresses = zip(*names_and_addresses, strict=True)
         return Step(action, names, " ".join(addresses))
     if action in ("start", "stop") and _NAMES.fullmatch(rest):

@@ -52,7 +52,7 @@ def test_after_a_restore_without_rejoin_the_advice_leads_to_the_old_nodes(seed: 
         pytest.param("start n1 at n1:1, n2 at n2:1; wait", True, id="in a list with addresses"),
         pytest.param("start the missing nodes or promote a learner", True, id="as a missing node"),
         pytest.param("start n2; stop n2", True, id="stopped too late"),
-        pytest.param("stop n1, n2; neumann-admin restore on n1; start n1, n2", False, id="stopped first"),
+        pytest.param("stop n1, n2; on n1: neumann-admin restore; start n1, n2", False, id="stopped first"),
         pytest.param("start n3 at n2:1", False, id="only its host is named"),
         pytest.param("restart n2", False, id="a restart"),
     ],

@@ -21,7 +21,7 @@ from neumann.node.discovery import diagnosis
 from neumann.node.discovery.quorum_loss import Advice, NodeState, recovery_steps
 from neumann.node.discovery.states import PeerReport
 from neumann.node.status import verdict as status_verdict
-from neumann.remedy import attributed
+from neumann.remedy import attributed, end_lines_at_commands
 from neumann.server.running import running
 from tests.server.authority import Authority
 from tests.support.nodes import cluster, config_of, configs_of, leads, start
@@ -175,7 +175,7 @@ async def assert_diagnosis_of_n1(node, caplog, step):
         return node.host.formation.unreachable.get("n1")
 
     await until(lambda: problem() and problem().step == step and logged(caplog, problem().cause), step)
-    await until(lambda: node.serving()[2] == problem().remedy, "the remedy is that of the problem")
+    await until(lambda: node.serving()[2] == end_lines_at_commands(problem().remedy), "it has that remedy")
     assert "restore" not in node.serving()[2]
     assert problem().cause in node.serving()[1]
 
@@ -252,3 +252,13 @@ async def test_a_silent_member_outside_peers_may_be_retired(tmp_path):
             peers = {peer: address for peer, address in member.node.config.node.peers.items() if peer != name}
             member.node.take_config(with_peers(member.node.config, peers))
         await until(lambda: any(f"member-remove {name}" in remedy for remedy in remedies()), "the remedy")
+
+
+async def test_a_first_start_that_waits_for_its_peers_logs_no_restore(tmp_path, caplog):
+    """Bug: the first node of every new cluster logged a warning that recommended a restore."""
+    first, *_ = configs_of(tmp_path, 3)
+
+    async with server_for(first):
+        await until(lambda: logged(caplog, "DOWN", "start n2"), "the wait is logged")
+
+    assert not logged(caplog, "lost")

@@ -8,6 +8,7 @@ index) of a log's last entry. The other tests run real nodes in this process. `n
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 from dataclasses import replace
 from pathlib import Path
@@ -57,7 +58,7 @@ def serves(server: Running) -> bool:
 def test_a_member_that_moved_rejoins() -> None:
     decision = choose(MOVED, leader())
     assert decision.action is Action.WAIT
-    assert decision.remedy.startswith("neumann-admin rejoin ")
+    assert re.match("on n1, [^;]*: neumann-admin rejoin", decision.remedy)
 
 
 def test_the_newest_log_wins_if_all_nodes_moved() -> None:
@@ -65,7 +66,7 @@ def test_the_newest_log_wins_if_all_nodes_moved() -> None:
     ahead = PeerReport("n3", has_member_state=True, history=OLD, end=(4, 7), can_vote=False)
     decision = choose(MOVED, behind, ahead)
     assert decision.remedy == (
-        "stop n3; neumann-admin init-cluster --bootstrap --new-timeline --if-log-end 7 on n3; start n3"
+        "stop n3; on n3: neumann-admin init-cluster --bootstrap --new-timeline --if-log-end 7; start n3"
     )
     assert "if n3 is permanently lost: stop n1;" in choose(MOVED, behind).remedy
 

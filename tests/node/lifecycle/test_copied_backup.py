@@ -46,7 +46,7 @@ async def test_the_operator_can_choose_the_backup_or_the_newer_log(
     assert "copied over" in reason
 
     # Run one of the two commands in its remedy.
-    from_backup, from_log = re.findall(r"neumann-admin (init-cluster [-a-z0-9 ]+) takes", remedy)
+    from_backup, from_log = re.findall(r"neumann-admin (init-cluster [-a-z0-9 ]+);", remedy)
     assert from_backup.startswith(from_log + " --snapshot ")
     snapshot_id = from_backup.rpartition(" ")[2] if chooses_backup else ""
     env = real_env()

@@ -184,7 +184,7 @@ def test_a_conflict_shows_the_diff_of_each_side_first(repo, cluster, tmp_path):
 
     def diff_commands(error):
         """Return the diff commands that the remedy lists before it advises timeline-retire."""
-        return re.findall(r"neumann-admin (diff [^;]+);(?=.*timeline-retire)", error.remedy)
+        return re.findall(r"neumann-admin (diff [^;]+);(?=.*timeline-retire)", error.remedy, re.DOTALL)
 
     commands = diff_commands(refused.value)
     assert commands == diff_commands(standing_problem)

@@ -6,6 +6,8 @@ returns ids that change when a node restarts.
 
 from __future__ import annotations
 
+import re
+
 from tests.campaigns.hosts.network import NODES
 from tests.campaigns.hosts.site import CONFIG, Site, installed
 from tests.support.releases import change
@@ -111,8 +113,9 @@ def scene_journal(site: Site) -> None:
     # The priority `warning` selects exactly the warnings and errors.
     site.run("n1", "systemctl stop neumann; journalctl --sync")
     journal = "journalctl --output=cat --identifier=neumann"
+    messages = re.split(r"\n(?! )", site.run("n1", journal).rstrip("\n"))  # An indented line continues one.
     lines = site.run("n1", journal).splitlines()
-    warnings = [line for line in lines if line.split()[1] in ("WARNING", "ERROR")]
+    warnings = "\n".join(text for text in messages if text.split()[1] in ("WARNING", "ERROR")).splitlines()
     assert 0 < len(warnings) < len(lines)
     assert site.run("n1", f"{journal} -p warning").splitlines() == warnings
     assert not [line for line in lines if line.startswith("<")], "a priority has become part of the text"
