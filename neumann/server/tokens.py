@@ -74,7 +74,7 @@ def parse_tokens(text: str, path: str) -> dict[str, Token]:
             case _:
                 raise ConfigError(
                     f"security.tokens_file {path}, line {number} is not NAME ROLE SHA-256 [EXPIRES]",
-                    remedy=f"neumann-admin token-create writes such a line; roles are {', '.join(ROLES)}",
+                    remedy=f"roles are {', '.join(ROLES)}; see neumann-admin token-create --help",
                 )
     return tokens
 
