@@ -175,7 +175,7 @@ async def assert_diagnosis_of_n1(node, caplog, step):
         return node.host.formation.unreachable.get("n1")
 
     await until(lambda: problem() and problem().step == step and logged(caplog, problem().cause), step)
-    await until(lambda: node.serving()[2] == end_lines_at_commands(problem().remedy), "it has that remedy")
+    await until(lambda: node.serving()[2] == problem().remedy, "the remedy is that of the problem")
     assert "restore" not in node.serving()[2]
     assert problem().cause in node.serving()[1]
 
