@@ -82,7 +82,8 @@ class Checker:
 
         lines = (*commands.READ_LATEST, *commands.READ_REPOSITORY, *commands.READ_UP_TO_NOW)
         repository_reads = self._commands(lines, self._timeout_s)
-        reads = self._requests() | self._commands((*commands.READ_NODE, *commands.LOCAL)) | repository_reads
+        other_reads = self._commands((*commands.READ_NODE, *commands.existing(commands.LOCAL)))
+        reads = self._requests() | other_reads | repository_reads
         changes = self._commands(commands.CHANGE)
 
         # A node that is DOWN refuses the changes, so they cannot disturb the reads, and run with them.

@@ -6,7 +6,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from neumann.cli.commands import COMMANDS  # Earlier releases run this file too, and lack command_table.py.
+
+_ALL_COMMANDS = {name for group in COMMANDS.values() for name in group}
 
 # These must print the newest row that the repository has.
 READ_LATEST = (
@@ -118,8 +122,12 @@ DISRUPT = (
 )
 
 
+def existing(lines: Iterable[str]) -> list[str]:
+    """Return the lines whose command exists in the release that runs the campaign."""
+    return [line for line in lines if line.split()[0] in _ALL_COMMANDS]
+
+
 def missing_commands() -> set[str]:
     """Return the commands of `neumann-admin` that have no line here."""
     lines = (*READ_LATEST, *READ_REPOSITORY, *READ_UP_TO_NOW, *READ_NODE, *LOCAL, *CHANGE, *DELETE, *DISRUPT)
-    all_commands = {name for group in COMMANDS.values() for name in group}
-    return all_commands - {line.split()[0] for line in lines}
+    return _ALL_COMMANDS - {line.split()[0] for line in lines}

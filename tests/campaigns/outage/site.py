@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Literal
 
+import neumann
 from neumann.cli import admin
 from tests.campaigns.outage.forks import Result, Task, run_all
 from tests.support.cluster import ONE_LEADER, Cluster, Member, Sections
@@ -54,7 +55,7 @@ class Site(Cluster):
 
         if archiving == "command":
             (self.repo / "wal").mkdir(parents=True)
-        else:
+        elif hasattr(neumann.Repository, "create"):  # An earlier release may run the campaign.
             created(self.repo)
         self.scratch.mkdir()
         for member in self.members:
