@@ -41,7 +41,7 @@ async def test_no_empty_cluster_begins_beside_the_backups_of_the_old_one(tmp_pat
 
         _, _, remedy = node.serving()
         command = ["neumann-admin", "restore", "--repo", str(repo), "--until", "latest"]
-        assert shlex.split(remedy)[2:8] == command  # It follows the two words of the first step.
+        assert shlex.split(remedy.partition(";\n")[0])[4:10] == command  # It follows "stop n1; on n1:".
         assert not node.host.on_disk.has_member_state
     finally:
         await node.stop()
