@@ -19,7 +19,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.errors import NotFound, Unavailable
 from neumann.format.names import CREATED
 from neumann.node.protection import log_files
-from neumann.remedy import free_repository
+from neumann.remedy import end_lines_at_commands, free_repository
 from tests.campaigns.protection.scenario import new_key_file
 from tests.node.protection.simulated import for_bucket_and_directory, simulated
 from tests.sim.disk import SimDisk
@@ -217,7 +217,8 @@ async def test_a_bucket_with_room_for_parts_but_not_for_their_segment_is_reporte
     await asyncio.sleep(10)
 
     [problem] = (await cluster.request_status()).protection.problems
-    assert (problem.step, problem.remedy) == ("archive", free_repository(cluster.world.location, ""))
+    assert problem.step == "archive"
+    assert problem.remedy == end_lines_at_commands(free_repository(cluster.world.location, ""))
     assert "in Python" in problem.remedy
 
     storage.capacity_bytes = None
