@@ -21,7 +21,7 @@ from neumann.node.discovery import diagnosis
 from neumann.node.discovery.quorum_loss import Advice, NodeState, recovery_steps
 from neumann.node.discovery.states import PeerReport
 from neumann.node.status import verdict as status_verdict
-from neumann.remedy import attributed, end_lines_at_commands
+from neumann.remedy import attributed
 from neumann.server.running import running
 from tests.server.authority import Authority
 from tests.support.nodes import cluster, config_of, configs_of, leads, start
