@@ -76,6 +76,20 @@ async def test_a_failed_upload_is_reported_and_leaves_the_name_free(cluster):
 
 
 @simulated
+async def test_a_failing_verification_does_not_hold_up_a_request(cluster):
+    """Bug: the leader repeated the verification instead, and the caller waited for its whole time limit."""
+    await cluster.start()
+    leader = cluster.world.leader()
+    cluster.world.storage.fail("put", "records/check/*", times=10_000)
+    await back_up(leader, "first")
+
+    reply = await asyncio.wait_for(back_up(leader, "second"), 60)
+
+    assert ("second", reply["id"]) in named_backups(cluster)
+    assert leader.node.replica.metrics.protected.failures["backup-verify"]
+
+
+@simulated
 async def test_an_unreadable_repository_ends_the_wait(cluster):
     await cluster.start()
     cluster.world.storage.fail("list", times=10_000)
