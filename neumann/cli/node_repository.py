@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from neumann.backends.location import is_relative, normalize, parse
+from neumann.backup.archive.ownership import read_owners, require_own
+from neumann.backup.files.header_cache import repository_owners
+from neumann.backup.files.repository import RepositoryFiles
 from neumann.cli.call import Call
 from neumann.cli.command_line import this_command
 from neumann.config import is_loopback
 from neumann.errors import BadInput, NeumannError
+from neumann.format.names import WAL
 from neumann.format.status import StatusView
 from neumann.remedy import current_flags, set_process_flags
 
@@ -37,6 +41,27 @@ def node_repository(call: Call) -> str:
     # A printed command may change the repository, and would then not ask the node for it.
     set_process_flags(current_flags()._replace(repo=location))
     return normalize(location, "the node's repository")
+
+
+def require_cluster_of_node(call: Call, repository: RepositoryFiles) -> None:
+    """Raise WrongHistory if the location that the node reports holds only other clusters' files here.
+
+    This machine resolves that name with its own S3 endpoint, ssh aliases and ssh user.
+    """
+    if (cluster := call.cached_status.cluster) is None:  # An empty node may wait for a restore.
+        return
+
+    cluster_id = bytes.fromhex(cluster.cluster_id)
+    if cluster_id in read_owners(repository.backend, WAL, limit=1):  # This saves listing a long log.
+        return
+    if cluster_id in (owners := repository_owners(repository)):
+        return
+
+    remedy = (
+        "check that this machine reaches the same storage by that name as the node; "
+        f"to read that other cluster's backups, run {this_command(repo=repository.location)}"
+    )
+    require_own(repository.location, owners, cluster_id, remedy, is_archiving=False)
 
 
 def _reported_location(status: StatusView) -> str:

@@ -14,7 +14,15 @@ import pytest
 
 import neumann
 from neumann.config.reader import unknown_names
-from neumann.errors import BadInput, ConfigError, OutcomeUnknown, RefusedByState, Unavailable, WrongKey
+from neumann.errors import (
+    BadInput,
+    ConfigError,
+    OutcomeUnknown,
+    RefusedByState,
+    Unavailable,
+    WrongHistory,
+    WrongKey,
+)
 from neumann.remedy import NodeFlags, admin_command
 from tests.support import bucket
 from tests.support.cli import Admin, Server, run_admin
@@ -195,6 +203,25 @@ def test_a_path_on_the_node_is_not_opened_here(admin, tmp_path, monkeypatch, loc
 
     assert (ended.code, ended.out) == (BadInput.exit_code, "")
     assert printed_command(ended.err)[-2:] == ["--repo", location]
+
+
+def test_a_repository_of_another_cluster_is_not_taken_for_the_nodes(site, tmp_path, monkeypatch):
+    """Bug: `export` printed the other cluster's rows, and `backup-verify` passed with its backup.
+
+    Two object stores may have buckets of one name, and this machine's variables select the store.
+    """
+    site.node.must_request("POST", "/admin/archive/flush")
+    other = Server(tmp_path / "other")
+    other.config.write_text(f'{other.config.read_text()}[backup]\nrepo = "{REPOSITORY}"\n')
+    variables = {"NEUMANN_ADMIN": other.admin_url} | site.s3_variables
+    key = "--encryption-key-file", site.key_file
+
+    with environment(site.s3_variables), other.running("--bootstrap"):
+        for words in (("backup-list",), ("backup-verify",), ("export", "cities", "--until", "latest")):
+            refused = run_admin((*words, *key), variables, monkeypatch)
+            assert (refused.code, refused.out) == (WrongHistory.exit_code, "")
+
+        assert "DE" in run_admin(tuple(printed_command(refused.err)), variables, monkeypatch).out
 
 
 def test_a_node_without_protect_takes_no_backup(online, tmp_path):
