@@ -121,6 +121,17 @@ class Browser:
         finally:
             self._devtools("Page.setBypassCSP", enabled=False)
 
+    @contextmanager
+    def blocking(self, path: str) -> Iterator[None]:
+        """Let all requests for this path fail in the block."""
+        self._devtools("Network.enable")
+        self._devtools("Network.setBlockedURLs", urls=[f"*{path}"])
+        try:
+            yield
+        finally:
+            self._devtools("Network.setBlockedURLs", urls=[])
+            self._devtools("Network.disable")
+
     def run(self, script: str, *values: object) -> Any:
         """Run a JavaScript function body in the page, and return its result. A promise is awaited."""
         return self._request("POST", "/execute/sync", {"script": script, "args": values})

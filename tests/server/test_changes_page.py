@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import time
 
 import pytest
@@ -262,6 +263,46 @@ def test_back_a_reload_and_a_link_keep_the_writer_and_the_group(browser, store):
     open_page(browser, f"{link}-gone")
     browser.wait("groups.checkVisibility()")
     assert not browser.run("return revert.checkVisibility()")
+
+
+def test_a_dragged_range_does_not_widen_to_the_whole_writer(browser, store, tmp_path):
+    """Bug: after a visit to another tab, and in a link, the command reverted all changes of the writer."""
+    db, url = store
+    with neumann.sync.open(db.transport.inner.config.node.data_dir, writer="import.py") as script:
+        script.put("parts", "good", 1)
+        time.sleep(0.05)  # so that each write gets a bar of its own
+        script.put("parts", "wrong", 1)
+    db.wait_protected()
+
+    open_page(browser, f"{url}?writer=import.py")
+    browser.wait("samples.rows.length == 2")
+    browser.drag("#chart", 0.999, 0.7)
+    browser.wait("samples.rows.length == 1")
+    command = wait_for_text(browser, "revert-command")
+
+    browser.click("#tabs a:nth-child(1)")
+    browser.wait("members.checkVisibility()")
+    browser.click("#tabs a:nth-child(3)")
+    browser.wait("revert.checkVisibility()")
+    assert wait_for_text(browser, "revert-command") == command
+
+    open_page(browser, browser.run("return location.href"))
+    browser.wait("revert.checkVisibility()")
+    run_copied_command(browser, tmp_path)
+    assert [row.key for row in db.scan("parts")] == ["good"]
+
+
+def test_the_command_of_a_link_does_not_need_the_list_of_backups(browser, store):
+    """Bug: it had the placeholder REPO if the changes arrived before that list."""
+    db, url = store
+    with neumann.sync.open(db.transport.inner.config.node.data_dir, writer="early.py") as script:
+        script.put("notes", "1", 1)
+    db.wait_protected()
+
+    with browser.blocking("/admin/backups"):
+        open_page(browser, f"{url}?writer=early.py")
+        words = shlex.split(wait_for_text(browser, "revert-command"))
+    assert words[words.index("--repo") + 1] == db.transport.inner.config.backup.repo
 
 
 def test_stored_text_stays_text_in_the_page_and_in_the_shell(browser, store, tmp_path):

@@ -45,7 +45,8 @@ def open_link(browser: Browser, url: str, **place: str) -> None:
 
 def wait_for_page(browser: Browser, number: int) -> None:
     """Wait until the grid shows this page of "orders", under that number."""
-    browser.wait(f"rows.rows[0]?.cells[0].innerText == '{(number - 1) * PAGE_ROWS:03}'")
+    first_key = f"{(number - 1) * PAGE_ROWS:03}"
+    browser.wait(f"!grid.matches('.outdated') && rows.rows[0]?.cells[0].innerText == '{first_key}'")
     assert browser.run("return document.getElementById('rows-note').innerText").startswith(f"Page {number}.")
 
 
@@ -124,6 +125,36 @@ def test_back_and_a_reload_keep_the_place(browser, store):
     browser.wait("rows.innerText.trim() == '42'")
 
 
+def test_a_visit_to_another_tab_does_not_run_the_query_again(browser, store):
+    db, url = store
+    db.put("counters", "visits", 1)
+    open_link(browser, url, sql="SELECT value FROM counters")
+    db.put("counters", "visits", 2)
+
+    browser.click("#tabs a:nth-child(1)")
+    browser.wait("members.checkVisibility()")
+    browser.click("#tabs a:nth-child(2)")
+    browser.wait("rows.checkVisibility() && !grid.matches('.outdated')")
+    assert first_column(browser) == ["1"]
+
+    # The button runs it again.
+    browser.click("#sql-form button")
+    browser.wait("rows.innerText.trim() == '2'")
+
+
+def test_a_query_that_is_left_behind_is_cancelled(browser, store):
+    """Bug: Back started each query that it passed, and these kept the node's few workers busy."""
+    _, url = store
+    open_link(browser, url, table="orders")
+    endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
+    browser.run("sql.value = arguments[0]; sql.form.requestSubmit()", endless)
+
+    browser.back()
+    wait_for_page(browser, 1)
+    request = browser.wait(f"performance.getEntriesByName('{url}query')[0]?.toJSON()")
+    assert request["responseStatus"] == 0, "it has ended without a response"
+
+
 def test_a_link_writes_nothing_and_its_text_stays_text(browser, store):
     db, url = store
     markup = "<img src=x onerror=alert(1)>"
@@ -176,8 +207,9 @@ def test_only_a_key_is_read_as_a_tuple_key(browser, store):
     assert browser.run("return rows.innerText").split("\t")[1].strip() == "s:hello!"
     assert first_column(browser) == ['["hello"]']
 
-    open_link(browser, url, sql="SELECT text FROM greetings")
-    assert first_column(browser) == ["s:hello!"]
+    open_link(browser, url, sql="SELECT key, text FROM greetings")
+    cells = browser.run("return [...rows.rows[0].cells].map(cell => cell.innerText)")
+    assert cells == ['["hello"]', "s:hello!"]
 
 
 def test_the_detail_has_all_columns_that_share_a_name(browser, store):

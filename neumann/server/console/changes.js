@@ -142,14 +142,15 @@ function groupId({ since, table, writer, kind, fields, usual, includes_others: i
 }
 
 // Shows a place. A summary that is still among the zoom levels is not requested again.
-function showChanges(place, isNewView) {
+function showChanges(place, { isNewView, isResumed }) {
   const scope = scopeOf(place);
   const hadFocus = byId("changes-view").contains(document.activeElement);
   fillForm(scope);
   if (isNewView) suggestTables();
 
   const level = zooms.findIndex((summary) => linkTo(summary.scope) === linkTo(scope));
-  if (level >= 0) showZooms(zooms.slice(0, level + 1), place.group);
+  if (isResumed && shownSummary()) drawChart(); // the selection stays
+  else if (level >= 0) showZooms(zooms.slice(0, level + 1), place.group);
   else loadSummary(scope, place.group);
 
   // The button that has led here may be gone.
@@ -364,10 +365,17 @@ async function selectRange(first, last) {
     `This command reverts every change${scopeText({ table, writer, field })} in this range, including good ones. ` +
     "To revert less, zoom in and select a group.";
   setText(byId("selection-warning"), filled.length ? warning : "");
-  if (!filled.length) return showRevert([]);
+  if (!filled.length) {
+    notePlace(outer);
+    return showRevert([]);
+  }
 
+  // A link zooms into the range, because a later summary has other buckets.
   const since = Math.min(...filled.map((each) => each.since));
   const until = Math.max(...filled.map((each) => each.until));
+  const zoomed = { ...outer, zoom: `${since}-${until}` };
+  notePlace(zoomed);
+
   const scope = [
     ["--table", table],
     ["--writer", writer],
@@ -384,8 +392,8 @@ async function selectRange(first, last) {
   showSamples(summary.samples, summary.changes);
   byId("zoom-in").hidden = false;
   byId("zoom-in").onclick = () => {
-    zooms.push({ ...summary, scope: { ...outer, zoom: `${since}-${until}` } });
-    goTo(shownSummary().scope);
+    zooms.push({ ...summary, scope: zoomed });
+    goTo(zoomed);
   };
 }
 

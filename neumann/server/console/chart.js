@@ -88,7 +88,6 @@ function draggedBuckets(event) {
 byId("chart").onpointerdown = (event) => {
   if (event.button !== 0) return;
   dragStart = bucketAt(event);
-  notePlace(shownSummary().scope); // the dragged range replaces a selected group
   byId("chart").setPointerCapture(event.pointerId);
 };
 byId("chart").onpointermove = (event) => {

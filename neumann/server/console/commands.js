@@ -17,7 +17,8 @@ const optionsOf = (name) => JSON.parse(byId("command-options").content)[name];
 function adminWords(name, ...words) {
   const options = optionsOf(name);
   const known = {
-    "--repo": name === "restore" ? "" : (listing?.repo ?? options["--repo"]), // a restore has it among its `words`
+    // A restore has it among its `words`. A link can show a command before the listing has arrived.
+    "--repo": name === "restore" ? "" : (listing?.repo ?? status.repository),
     "--encryption-key-file": status.encryption_key_file,
   };
   const added = Object.entries(options).map(([option, value]) => [option, value && (known[option] ?? value)]);

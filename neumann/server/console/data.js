@@ -8,6 +8,7 @@ const SQL_ROWS_SHOWN = 500;
 const INTERNAL_TABLE = /^(locks$|neumann_(expiry$|lock_queue$|jobs_))/; // as in format/command.py
 
 let latestRead = null; // the promise of the latest read, so that an outdated response is ignored
+let readRequest = null; // its AbortController
 let shownLink = ""; // the URL of the place that the grid shows
 let pageTurns = Promise.resolve(); // resolves when all presses of Previous and Next have been handled
 const retries = new Map(); // for "tables" and "rows", the function that repeats what an outage has interrupted
@@ -16,12 +17,12 @@ const retries = new Map(); // for "tables" and "rows", the function that repeats
 const isOutage = (error) => error instanceof TypeError || [502, 503, 504].includes(error.status);
 
 // Shows a place. The tables are listed when the tab opens, and to find the first one if the place names nothing.
-function showData(place, isNewView) {
-  retries.delete("rows");
+// A query may be costly, so a visit to another tab does not run it again.
+function showData(place, { isNewView, isResumed }) {
   if (isNewView || !(place.table || place.sql)) showTables();
   markOpenTable();
   if (place.table) showPage(place);
-  else if (place.sql) showQuery(place);
+  else if (place.sql && !isResumed) showQuery(place);
 }
 
 // Repeats the requests that an outage has interrupted. It is called after each poll that finds the cluster serving.
@@ -83,9 +84,13 @@ function allowPaging({ hasPrevious = false, hasNext = false }) {
   byId("next").setAttribute("aria-disabled", !hasNext);
 }
 
-// Shows the result of `work` for a place, unless a later read has started in the meantime. Earlier rows of the same
-// place stay until then, dimmed. If an outage interrupts the work, `retry` is called afterwards.
+// Shows the result of `work(signal)` for a place, unless a later read has started in the meantime. Earlier rows of the
+// same place stay until then, dimmed. If an outage interrupts the work, `retry` is called afterwards.
 async function showRead(place, { title, work, show, retry }) {
+  readRequest?.abort(); // closing the connection ends the node's work on a query
+  readRequest = new AbortController();
+  retries.delete("rows");
+
   if (linkTo(place) !== shownLink) showRows([], []);
   shownLink = linkTo(place);
   byId("grid").classList.add("outdated");
@@ -94,7 +99,7 @@ async function showRead(place, { title, work, show, retry }) {
   setText(byId("rows-error"), "");
   setText(byId("rows-note"), "Loading…");
 
-  const read = work.then(
+  const read = work(readRequest.signal).then(
     (result) => ({ result }),
     (error) => ({ error }),
   );
@@ -116,16 +121,16 @@ async function showRead(place, { title, work, show, retry }) {
 
 // --- a table -------------------------------------------------------------------------------------
 
-async function scanTable(table, parameters) {
+async function scanTable(table, parameters, signal) {
   if (/^\.\.?$/.test(table)) throw new Error("A URL cannot name this table. Use an SQL query.");
-  return request(`/kv/${encodeURIComponent(table)}?${new URLSearchParams(parameters)}`, null, exactNumbers);
+  return request(`/kv/${encodeURIComponent(table)}?${new URLSearchParams(parameters)}`, null, exactNumbers, signal);
 }
 
 // Resolves to the rows of a page, the `cursor` of the next one, and the `storedPrefix` that has selected them. A prefix
 // such as ["ann"] selects tuple keys, or if there are none, the keys that begin with this very text.
-async function readPage({ table, prefix = "", start = "" }) {
+async function readPage({ table, prefix = "", start = "" }, signal) {
   const read = async (storedPrefix) => {
-    const page = await scanTable(table, { prefix: storedPrefix, start, limit: PAGE_ROWS });
+    const page = await scanTable(table, { prefix: storedPrefix, start, limit: PAGE_ROWS }, signal);
     return { ...page, storedPrefix };
   };
   const tuplePrefix = storedTuplePrefix(prefix);
@@ -145,7 +150,12 @@ function showPage(place) {
     setText(byId("rows-note"), rows.length ? note : "No rows.");
     allowPaging({ hasPrevious: Boolean(place.start), hasNext: cursor !== null });
   };
-  showRead(place, { title: visible(place.table), work: readPage(place), show, retry: () => showPage(place) });
+  showRead(place, {
+    title: visible(place.table),
+    work: (signal) => readPage(place, signal),
+    show,
+    retry: () => showPage(place),
+  });
 }
 
 function nextPage(place, { cursor }) {
@@ -188,14 +198,18 @@ function showQuery(place, { isRetry = false } = {}) {
   }
   showRead(place, {
     title: "Query result",
-    work: request("/query", { sql: place.sql }, exactNumbers),
+    work: (signal) => request("/query", { sql: place.sql }, exactNumbers, signal),
     show: showResult,
     retry: isRetry ? null : () => showQuery(place, { isRetry: true }),
   });
 }
 
+// A result does not say where a text comes from, so only a column with the name `key` can have tuple keys.
 function showResult({ columns, rows, index, warnings = [] }) {
-  showRows(columns, rows.slice(0, SQL_ROWS_SHOWN), (n) => [`Row ${n + 1}`, resultRowJson(columns, rows[n])]);
+  const cell = (value, c) => (columns[c].toLowerCase() === "key" && typeof value === "string" ? keyText(value) : value);
+  const cells = rows.slice(0, SQL_ROWS_SHOWN).map((row) => row.map(cell));
+  showRows(columns, cells, (n) => [`Row ${n + 1}`, resultRowJson(columns, rows[n])]);
+
   const shown = rows.length > SQL_ROWS_SHOWN ? `; the first ${SQL_ROWS_SHOWN} are shown` : "";
   const summary = `${plural(rows.length, "row")} at index ${formatCount(index)}${shown}.`;
   setText(byId("rows-note"), [summary, ...warnings.map((text) => `Warning: ${visible(text)}.`)].join(" "));

@@ -31,20 +31,22 @@ function goTo(place) {
 
 const tabOf = (view) => byId("tabs").children[VIEWS.indexOf(view)];
 
-// Shows what the URL names.
+// Shows what the URL names. A view is told if its tab opens (`isNewView`), and if that is at the place where the user
+// has left it (`isResumed`).
 function showPlace() {
   const place = currentPlace();
   const isNewView = byId(`${place.view}-view`).hidden;
+  const isResumed = isNewView && tabOf(place.view).getAttribute("href") === linkTo(place);
   for (const view of VIEWS) {
     tabOf(view).setAttribute("aria-current", view === place.view);
     byId(`${view}-view`).hidden = view !== place.view || byId("main").hidden;
   }
-  tabOf(place.view).href = linkTo(place);
   if (place.view !== "changes") cancelSummary();
   if (byId("main").hidden) return;
 
-  if (place.view === "data") showData(place, isNewView);
-  else if (place.view === "changes") showChanges(place, isNewView);
+  tabOf(place.view).href = linkTo(place);
+  if (place.view === "data") showData(place, { isNewView, isResumed });
+  else if (place.view === "changes") showChanges(place, { isNewView, isResumed });
   else drawTimelines();
 }
 
