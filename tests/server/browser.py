@@ -99,7 +99,7 @@ class Browser:
         self._request("POST", "/refresh", {})
 
     def back(self) -> None:
-        """Press the browser's button Back."""
+        """Press the browser's button Back. Within one document, this may return before the step is made."""
         self._request("POST", "/back", {})
 
     @contextmanager

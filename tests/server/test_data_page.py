@@ -103,13 +103,13 @@ def test_back_and_a_reload_keep_the_place(browser, store):
     wait_for_page(browser, 2)
     assert browser.run("return sql.value") == "SELECT 6 * 7 + unfinished"
 
-    # Back closes a row's dialog, and a dialog that was closed leaves no step behind.
-    open_first_row(browser)
-    browser.back()
-    browser.wait("!detail.open")
+    # A row's dialog that was closed leaves no step behind, and Back closes one that is open.
     open_first_row(browser)
     browser.click("#detail button")
     browser.wait("!detail.open && !history.state")
+    open_first_row(browser)
+    browser.back()
+    browser.wait("!detail.open")
     wait_for_page(browser, 2)
 
     # The link of the tab returns to the page, and Back retraces all steps.
@@ -118,8 +118,10 @@ def test_back_and_a_reload_keep_the_place(browser, store):
     browser.click("#tabs a:nth-child(2)")
     browser.wait("rows.checkVisibility()")
     wait_for_page(browser, 2)
-    for _ in range(3):
+    for shown in ("members", "rows"):
         browser.back()
+        browser.wait(f"{shown}.checkVisibility()")
+    browser.back()
     wait_for_page(browser, 1)
     browser.back()
     browser.wait("rows.innerText.trim() == '42'")
