@@ -15,7 +15,10 @@ from neumann import Repository
 from neumann.backends.keys import create_key_file
 from neumann.errors import RefusedByState
 from tests.support.cli import contents_of
+from tests.support.cluster import Cluster
 from tests.support.months import Months
+from tests.support.polling import wait_until
+from tests.support.repositories import created
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(os.geteuid() != 0, reason="the rule is for root")]
 
@@ -136,6 +139,24 @@ def test_nothing_is_created_behind_such_a_link(admin, repo, private, tmp_path):
     assert admin("wal-push", history, alias / "wal", "--create").code == RefusedByState.exit_code
 
     assert sorted(private.iterdir()) == before
+
+
+@pytest.mark.parametrize("folder", ["wal", "records"])
+def test_a_node_of_root_writes_through_such_a_link_only_once_it_is_trusted(tmp_path, folder):
+    """Bug: it reported the link, but still uploaded its log and its claim through it."""
+    repo, of_root = tmp_path / "protect", tmp_path / "of root"
+    of_root.mkdir(0o755)
+    created(repo)
+    link(repo / folder, of_root)
+
+    with Cluster(tmp_path, ["n1"], {"backup": {"protect": str(repo)}}) as cluster:
+        cluster.start("--bootstrap")
+        cluster.wait_for(lambda status: "chown -h" in str(status), "it reports the link")
+        cluster["n1"].admin("archive-flush", "--timeout", "1")
+        assert not contents_of(of_root)
+
+        os.lchown(repo / folder, 0, 0)
+        wait_until(lambda: contents_of(of_root), "the node uses the repository")
 
 
 def test_a_restore_follows_the_link_to_the_users_second_disk(repo, tmp_path):

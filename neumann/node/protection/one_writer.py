@@ -19,7 +19,7 @@ from neumann.backends.base import Backend
 from neumann.backup.archive import claim
 from neumann.backup.archive.log_keys import key_of
 from neumann.backup.data_directory.adopt import newest_data, read_identity
-from neumann.backup.files.access import backends_of
+from neumann.backup.files.access import backends_of, refuse_unsafe_link
 from neumann.config import BackupConfig, Config
 from neumann.env.loggers import get_logger
 from neumann.errors import ColdObject, Corrupt, InUse, NeumannError, Unavailable, WrongHistory
@@ -426,6 +426,7 @@ class Writer:
         """Return the repository's backend. The first call blocks, to read whether it is encrypted."""
         opened = self._opened
         if opened is None or opened[0] != settings:
+            refuse_unsafe_link(self.backends, settings.protect)
             backend = self.backends.repository(settings.protect, settings.encryption_key_file)
             opened = self._opened = settings, backend
         return opened[1]
