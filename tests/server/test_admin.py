@@ -120,6 +120,7 @@ async def test_restore_points(web: Web) -> None:
     assert created.body["index"] > 0
 
     assert (await web.request("POST", "/admin/restore-points", {"name": ""})).status == 400
+    assert (await web.request("POST", "/admin/restore-points", {"name": " \t "})).status == 400
     assert (await web.request("POST", "/admin/restore-points", {"name": 5})).status == 400
     assert (await web.request("POST", "/admin/restore-points", {"nam": "x"})).status == 400
 
