@@ -89,6 +89,20 @@ def test_jobs_fail_without_harm_while_the_node_is_down(site: StandardToolsSite) 
         assert ended.code == 0, ended.out + ended.err
 
 
+def test_no_job_copies_plain_rows_beside_an_encrypted_repository(site: StandardToolsSite) -> None:
+    """Bug: the jobs copied plain rows, and the tarballs also had the key."""
+    site.put("bern", 2)
+    node = site.cluster["n1"]
+    key = site.root / "backup.key"
+    node.must_admin("key-create", key)
+    node.write_config({}, {"backup": {"protect": str(site.root / "sealed"), "encryption_key_file": str(key)}})
+    before = backup_files(site)
+
+    for section in NODE_RECIPES:
+        assert site.run_recipe(section, "n1").code != 0, section
+        assert backup_files(site) == before, section
+
+
 def test_a_job_fails_if_one_of_its_later_steps_does(site: StandardToolsSite) -> None:
     before = backup_files(site)
 
