@@ -14,7 +14,7 @@ from neumann.node.discovery.decision import Action, Decision, decide
 from neumann.node.discovery.formation import Formation
 from neumann.node.discovery.local_disk import look
 from neumann.node.discovery.states import DiskState, PeerReport
-from neumann.node.lifecycle import restoring, start_check
+from neumann.node.lifecycle import protection_note, restoring, start_check
 from neumann.runtime import real_env
 
 
@@ -39,6 +39,7 @@ async def explain_start(config: Config, *, bootstrap: bool) -> str:
     decision = restoring.check_repository(env, config, decision, bootstrap=bootstrap)
     if decision.action is Action.RUN and not is_locked(paths.lock):
         try:
+            protection_note.require_key(env.disk, config)
             await start_check.refuse_outdated(start_check.RealFiles(), config)
         except NeumannError as error:
             decision = Decision(Action.REFUSE, error.message, error.remedy)

@@ -3,6 +3,8 @@
 The *note* is an empty file in the directory. It holds no settings: the directory may be a copy, which must
 never upload to the original's repository. Its name is hidden, so released versions ignore it, and it outlasts
 a restore into the directory. `archive_stop` deletes it.
+
+A restore leaves another empty file, raft/was-encrypted, in a clone of an encrypted repository.
 """
 
 from __future__ import annotations
@@ -14,9 +16,10 @@ from neumann.env import local
 from neumann.env.files import read_file, write_durable
 from neumann.env.interfaces import Disk
 from neumann.env.loggers import get_logger
-from neumann.errors import Corrupt, RefusedByState
+from neumann.errors import Corrupt, RefusedByState, WrongKey
 from neumann.format.ids import Timeline
-from neumann.remedy import admin_command
+from neumann.format.names import Paths
+from neumann.remedy import admin_command, shell_word
 
 log = get_logger(__name__)
 
@@ -80,6 +83,21 @@ def write_refusal(disk: Disk, config: Config) -> RefusedByState | None:
         remedy="pass protect and the application's other settings to open, or in the OPTIONS of a Django "
         'cache; in a copy, or to end protection on purpose, call archive_stop("unprotected")',
     )
+
+
+def require_key(disk: Disk, config: Config) -> None:
+    """Raise WrongKey if a clone of an encrypted repository has `protect`, but no key.
+
+    Call this before anything is written to the repository, which would make it an unencrypted one.
+    """
+    paths = Paths(config.node.data_dir)
+    if config.backup.protect and not config.backup.encryption_key_file and disk.exists(paths.was_encrypted):
+        raise WrongKey(
+            f"refusing to write clear text to {config.backup.protect}: "
+            f"{paths.root} is a clone of an encrypted repository",
+            remedy="set encryption_key_file beside protect; "
+            f"or, to allow clear text: rm {shell_word(paths.was_encrypted)}",
+        )
 
 
 def warning(disk: Disk, config: Config) -> str:
