@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 from collections.abc import Iterator
+from pathlib import Path
 
 from neumann.errors import RefusedByState
 
@@ -19,8 +21,9 @@ _NO_LINK = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
 def creating_for_service(root: str, like: str = "") -> Iterator[None]:
     """Create the missing directory `root` for the service's user. If the block fails, remove it while empty.
 
-    That user owns the directory `like`, or else the nearest existing parent. Nothing is created unless this
-    process is root, and finds such a user with an account here. `root` must be absolute and normalized.
+    That user owns the directory `like`, or if that is missing, the nearest existing parent. Nothing is
+    created unless this process is root, and finds such a user with an account here. `root` must be absolute
+    and normalized.
     """
     missing = []
     parent = root
@@ -45,12 +48,8 @@ def _create(parent: str, names: list[str], like: str) -> None:
         descriptor = os.open(parent, os.O_RDONLY | os.O_DIRECTORY)
         cleanup.callback(os.close, descriptor)
 
-        # A link may lead to a place where the owner of `like` has no right to a directory.
-        opened = os.fstat(descriptor)
-        is_direct = os.path.realpath(parent) == parent and os.path.samestat(opened, os.lstat(parent))
-        candidates = [os.lstat(like), opened] if is_direct and os.path.lexists(like) else [opened]
-        owner = next((each for each in candidates if account_name(each.st_uid)), None)
-        if owner is None:
+        owner = _service_user(parent, os.fstat(descriptor), like)
+        if owner is None or not account_name(owner.st_uid):
             return
 
         for name in names:
@@ -61,6 +60,26 @@ def _create(parent: str, names: list[str], like: str) -> None:
             if os.listdir(descriptor):  # The parent's owner has renamed another directory to this name.
                 raise RefusedByState(f"{name} below {parent} was replaced while it was being created")
             os.fchown(descriptor, owner.st_uid, owner.st_gid)
+
+
+def _service_user(parent: str, opened: os.stat_result, like: str) -> os.stat_result | None:
+    """Return the status of a directory of the service's user, or None if that user is in doubt."""
+    if not os.path.exists(like):
+        return None if _is_open_to_anybody(parent) else opened
+
+    # A link may lead to a place where the owner of `like` has no right to a directory.
+    original = os.stat(like)
+    is_direct = os.path.realpath(parent) == parent and os.path.samestat(opened, os.lstat(parent))
+    return original if is_direct or original.st_uid == opened.st_uid else None
+
+
+def _is_open_to_anybody(directory: str) -> bool:
+    """Return whether any user may write to the directory, or could have created it, as in /tmp."""
+    path = Path(directory)
+    return bool(path.stat().st_mode & stat.S_IWOTH) or any(
+        step.lstat().st_uid != 0 and step.parent.stat().st_mode & stat.S_IWOTH
+        for step in (path, *path.parents)
+    )
 
 
 def account_name(uid: int) -> str:

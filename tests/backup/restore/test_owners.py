@@ -127,6 +127,30 @@ def test_a_clone_goes_to_the_originals_owner_except_through_a_link(restore, tmp_
     assert (tmp_path / "srv").owner() == "root"
 
 
+def test_a_clone_of_roots_store_does_not_go_to_the_owner_of_its_parent(restore, tmp_path):
+    """Bug: that user could read all rows."""
+    (tmp_path / "original").mkdir()
+    (tmp_path / "original.toml").write_text(f'[node]\nid = "n1"\ndata_dir = "{tmp_path}/original"\n')
+
+    ended = restore("--config", tmp_path / "original.toml", "--as-new-cluster", "--to", tmp_path / "home/new")
+
+    assert ended.code == 0, ended
+    assert {path.owner() for path in (tmp_path / "home").rglob("*")} == {"root"}
+
+
+@pytest.mark.parametrize("shared", [".", "home"])
+def test_a_parent_that_anybody_could_have_created_gets_no_rows(restore, tmp_path, shared):
+    """Bug: whoever had created /tmp/restored first could read a restore to /tmp/restored/data."""
+    (tmp_path / shared).chmod(0o1777)
+
+    ended = restore("--data-dir", tmp_path / "home/data")
+
+    assert ended.code == 0, ended
+    assert {path.owner() for path in (tmp_path / "home").rglob("*")} == {"root"}
+    assert not (tmp_path / "home/data").stat().st_mode & 0o007
+    assert "chown" in ended.out
+
+
 def test_without_a_known_user_the_steps_give_the_directory_away(restore, tmp_path):
     ended = restore("--data-dir", tmp_path / "new data")
 
