@@ -36,7 +36,7 @@ class NeumannError(Exception):
         self._remedy = text
 
     def __str__(self) -> str:
-        return end_lines_at_commands(f"{self.message}; {self._remedy}" if self._remedy else self.message)
+        return end_lines_at_commands(f"{self.message}; {self.remedy}" if self._remedy else self.message)
 
 
 class BadInput(NeumannError):

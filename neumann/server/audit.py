@@ -60,10 +60,16 @@ def log_call(name: str, host: str, call: str, arguments: Iterable[object], resul
     for argument in islice(arguments, _ARGUMENTS_MAX):
         if isinstance(argument, Mapping):
             named = islice(argument.items(), _ARGUMENTS_MAX)
-            words += [f"{key!s:.40}={_abbreviate(value)}" for key, value in named if key != "timeout_s"]
+            words += [f"{_name(key)}={_abbreviate(value)}" for key, value in named if key != "timeout_s"]
         else:
             words.append(_abbreviate(argument))
     log.info("%s: %s: %s", _caller_text(name, host), " ".join(words), result)
+
+
+def _name(key: object) -> str:
+    """Format the name of an argument. An odd one is quoted, or the log could take it for a command."""
+    name = str(key)[:40]
+    return name if name.isidentifier() else repr(name)
 
 
 def _abbreviate(value: object) -> str:
