@@ -6,6 +6,7 @@ error `err`. A tuple key is built with `neumann.key(...)`, and typed as JSON wit
 
 from __future__ import annotations
 
+import io
 import json
 import pty
 import shutil
@@ -150,6 +151,21 @@ def test_a_tuple_key_can_be_typed_as_it_is_shown():
 def test_an_invalid_tuple_key_is_refused(text):
     with pytest.raises(BadInput):
         key_of(None, text)
+
+
+def test_a_query_on_a_terminal_reads_only_a_key_as_a_tuple_key(admin, tmp_path, monkeypatch):
+    """Bug: a text such as `s:hello!` was shown as ["hello"]."""
+    with neumann.sync.open(tmp_path / "data") as db:
+        db.put("t", neumann.key("ann"), neumann.key("hello"))
+
+    class Terminal(io.StringIO):
+        def isatty(self):
+            return True
+
+    monkeypatch.setattr(io, "StringIO", Terminal)
+    shown = admin("query", "SELECT key, value FROM t", "--data-dir", tmp_path / "data")
+
+    assert shown.out.splitlines()[-1].split() == ['["ann"]', neumann.key("hello")]
 
 
 def test_a_terminal_shows_the_parts_of_a_key():

@@ -88,10 +88,10 @@ def _deadline(timeout_s: float) -> Callable[[], None]:
 
 def _table(body: QueryReply) -> str:
     columns, rows = body["columns"], body["rows"]
-    return output.table(columns, rows, [[_cell(value) for value in row] for row in rows])
+    return output.table(columns, rows, [list(map(_cell, columns, row)) for row in rows])
 
 
-def _cell(value: object) -> str:
+def _cell(column: str, value: object) -> str:
     """Format a value as SQL writes it, but text without quotes and on one line."""
     match value:
         case None:
@@ -100,6 +100,6 @@ def _cell(value: object) -> str:
             return f"base64:{encoded}"
         case {"$float": str() as name}:
             return name
-        case str():
+        case str() if column.lower() == "key":  # Any other text may only look like a tuple key.
             return key_cell(value)
     return output.one_line(value)
