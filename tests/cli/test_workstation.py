@@ -264,6 +264,16 @@ def test_the_variables_do_not_apply_to_another_address(site, server, monkeypatch
     assert b"Authorization" not in other.sent
 
 
+@pytest.mark.parametrize(("scheme", "has_authority"), [("https://", False), ("", False), ("", True)])
+def test_a_refused_call_names_the_variables_that_it_has_ignored(site, laptop, scheme, has_authority):
+    authority = ("--ca-file", site.node.credentials.ca_file) if has_authority else ()
+
+    refused = laptop("tables", "--admin", f"{scheme}127.0.0.1:{site.node.admin_port}", *authority)
+
+    assert "NEUMANN_ADMIN_TOKEN_FILE" in refused.err
+    assert ("NEUMANN_ADMIN_CA_FILE" in refused.err) != has_authority
+
+
 def test_the_token_of_the_variable_does_not_go_to_connect(site, laptop):
     rpc_port = int(site.node.address.rpartition(":")[2])
     with Wiretap(rpc_port) as other:
