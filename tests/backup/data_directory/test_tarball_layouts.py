@@ -30,6 +30,7 @@ DISK = RealDisk()
 IN_SNAPSHOT = {("t", "a"), ("t", "b")}
 WITH_LOG = {*IN_SNAPSHOT, ("t", "c")}
 REMEDIES_MAX = 3
+PRINTED_STEPS = "run: (.*);\n"  # An operator copies them up to the end of the line.
 
 
 class Way(Enum):
@@ -183,7 +184,7 @@ def recover(root: Path) -> Way:
             return way
 
         way = Way.PASTED
-        if commands := re.search("run: (.*); then run this command again", remedy):
+        if commands := re.search(PRINTED_STEPS, remedy):
             shell(commands[1])
         elif "--new-timeline" in remedy:
             new_timeline = True
@@ -272,7 +273,7 @@ def test_the_operator_chooses_among_backups_that_cannot_be_compared(nodes, tmp_p
 
 def test_a_failed_step_does_not_clear_the_backup_away(nodes, tmp_path):
     root = unpack(nodes, tmp_path, TARBALLS["systemd unit"])
-    [commands] = re.findall("run: (.*); then", refusal(root).remedy)
+    [commands] = re.findall(PRINTED_STEPS, refusal(root).remedy)
     for obstacle in ("raft", "store"):
         (root / obstacle).touch()
 
