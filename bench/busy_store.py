@@ -20,6 +20,7 @@ so its worst case does not shrink with our log. It restores `_LITESTREAM_VISITS`
 Figures, besides the ratios in `_MEANINGS`:
     LOG_restore_s                 from the start of an application with an empty disk until its first get
     crashed_restore_s             the same after the real crash, which has left `crashed_log_mb` of log
+    crashed_start_s               that time together with the wait for the former writer
     longest_replay_us_per_write   the CPU time to replay one write
     LOG_diff_*                    the cost of finding five mistaken updates at the end of that log, on S3
     writers_us_per_write          the CPU time for each write of `history`, which lists the writers
@@ -51,6 +52,7 @@ from bench.harness.measured import Measured, Round, print_round, progress
 from bench.harness.shop_repositories import GROWN, LONGEST, MISTAKES, NO_LOG, RECORDED, Shop
 from bench.harness.stage import OURS, THEIRS, Stage
 from neumann.config import BackupConfig
+from neumann.node.protection import writer_record
 from tests.support import bucket as buckets
 from tests.support.cluster import BIN
 from tests.support.releases import ROOT
@@ -70,7 +72,7 @@ _CRASHED = "crashed"
 _MEANINGS = {
     "planned_ratio": "the worst recovery time, downtime of a planned deployment",
     "against_ratio": "as fast as the earlier release, restore of the longest log",
-    "crashed_litestream_ratio": "as fast as Litestream, start after a crash just before a backup",
+    "crashed_litestream_ratio": "as fast as Litestream, restore after a crash just before a backup",
     "same_writes_litestream_ratio": "as fast as Litestream with no more writes than the longest log has",
     "litestream_ratio": "as fast as Litestream, restore of the longest log with default settings",
     "writers_ratio": "the CPU time of `history TABLE` for each write, list of writers",
@@ -189,6 +191,7 @@ def _time_restores(
     """
     no_log = _time_restore(shop.root / NO_LOG, shop.logs[NO_LOG].revisions, ROOT, scratch)
     crashed = _time_restore(shop.root / _CRASHED, {}, ROOT, scratch)
+    crashed_start = _time_restore(shop.root / _CRASHED, {}, ROOT, scratch, with_wait=True)
     longest = {
         side: _time_restore(shop.root / LONGEST, shop.logs[LONGEST].revisions, release, scratch)
         for side, release in releases
@@ -204,16 +207,22 @@ def _time_restores(
         "longest_replay_us_per_write": replay_cpu_s / shop.logs[LONGEST].writes * 1e6,
         "no_log_restore_s": no_log.wall_s,
         "crashed_restore_s": crashed.wall_s,
+        "crashed_start_s": crashed_start.wall_s,
     }
     return sides
 
 
-def _time_restore(repo: Path, revisions: Mapping[str, int], release: Path, scratch: Path) -> usage.Usage:
+def _time_restore(
+    repo: Path, revisions: Mapping[str, int], release: Path, scratch: Path, *, with_wait: bool = False
+) -> usage.Usage:
     """Measure an application without a data directory, from its start until its first get has returned.
 
-    Afterwards, the orders with the keys in `revisions` must have those revisions.
+    Afterwards, the orders with the keys in `revisions` must have those revisions. Only `with_wait` keeps the
+    writer record, for whose holder a start waits after a crash.
     """
     copy_repository(repo, scratch / "repo")
+    if not with_wait:
+        (scratch / "repo" / writer_record.KEY).unlink(missing_ok=True)
     for table in scratch.rglob("*.table"):
         table.read_bytes()  # These are only linked, so the first restore alone would find them uncached.
     os.sync()
