@@ -103,6 +103,22 @@ def test_no_job_copies_plain_rows_beside_an_encrypted_repository(site: StandardT
         assert backup_files(site) == before, section
 
 
+def test_a_key_of_wal_push_stops_the_jobs_but_an_empty_setting_does_not(site: StandardToolsSite) -> None:
+    """Bug: the jobs missed the former, and copied plain rows. They took the latter for a key."""
+    node = site.cluster["n1"]
+    key = site.root / "backup.key"
+    node.must_admin("key-create", key)
+    command = f"neumann-admin wal-push --encryption-key-file {key} %p {site.root}/sealed/wal"
+    node.write_config({}, {"wal": {"archive_command": command}})
+
+    for section in NODE_RECIPES:
+        assert "refusing an unencrypted copy" in site.run_recipe(section, "n1").err, section
+
+    node.write_config({}, {"backup": {"encryption_key_file": ""}})
+    for section in NODE_RECIPES:
+        site.must_run_recipe(section, "n1")
+
+
 def test_a_job_fails_if_one_of_its_later_steps_does(site: StandardToolsSite) -> None:
     before = backup_files(site)
 
