@@ -48,7 +48,7 @@ _SETTLE_S = 10
 """The wait before counting, so that the node's probe of the repository after an expiry is over."""
 _OVERRUN_MAX = 1.02
 """A workload that takes longer than planned by more than this factor fails."""
-_CONSOLE = ROOT / "neumann/server/console/overview.js"
+_CONSOLE = ROOT / "neumann/server/console"
 
 
 class Workload(NamedTuple):
@@ -177,7 +177,8 @@ def _put_and_wait(db: neumann.sync.Store) -> None:
 
 def _in_console(pattern: str) -> str:
     """Read a setting from the console's source, so that the price follows what it really requests."""
-    [value] = re.findall(pattern, _CONSOLE.read_text())
+    source = "".join(script.read_text() for script in _CONSOLE.glob("*.js"))
+    [value] = re.findall(pattern, source)
     return str(value)
 
 
