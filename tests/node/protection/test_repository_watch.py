@@ -31,8 +31,9 @@ class ShippingHost(Host):
 
     def env(self, process):
         async def ship(command, directory, timeout_s):
-            _, path, name = command.split()
-            self.world.storage.objects[f"{names.WAL}/{name}"] = read_file(self.disk, path)
+            if command != "sync":  # It follows a script, whose copy may be on a local disk.
+                _, path, name = command.split()
+                self.world.storage.objects[f"{names.WAL}/{name}"] = read_file(self.disk, path)
             return CommandEnd("ok", 0, "")
 
         return replace(super().env(process), run_command=ship)
