@@ -119,6 +119,18 @@ def test_a_key_of_wal_push_stops_the_jobs_but_an_empty_setting_does_not(site: St
         site.must_run_recipe(section, "n1")
 
 
+def test_a_key_that_a_variable_names_stops_the_jobs(site: StandardToolsSite) -> None:
+    """Bug: the jobs read only the configuration at the default path, and copied plain rows."""
+    directory = site.root / "n1/tmp"  # where the scripts run
+    site.cluster["n1"].must_admin("key-create", directory / "backup.key")
+    (directory / "elsewhere.toml").write_text('[backup]\nencryption_key_file = "backup.key"\n')
+
+    for variable in ("NEUMANN_BACKUP__ENCRYPTION_KEY_FILE=backup.key", "NEUMANN_CONFIG=elsewhere.toml"):
+        for section in NODE_RECIPES:
+            ended = site.run_script(f"export {variable}\n{site.recipe(section)}", "n1")
+            assert "refusing an unencrypted copy" in ended.err, (variable, section)
+
+
 def test_a_job_fails_if_one_of_its_later_steps_does(site: StandardToolsSite) -> None:
     before = backup_files(site)
 
