@@ -15,7 +15,7 @@ import pytest
 from tests.support import programs
 from tests.support.bits import flip
 from tests.support.cli import find
-from tests.support.cluster import Cluster
+from tests.support.cluster import BIN, Cluster
 from tests.support.pages import DOCS, blocks
 from tests.support.standard_tools import PAGE, StandardToolsSite
 
@@ -114,21 +114,25 @@ def test_a_key_of_wal_push_stops_the_jobs_but_an_empty_setting_does_not(site: St
     for section in NODE_RECIPES:
         assert "refusing an unencrypted copy" in site.run_recipe(section, "n1").err, section
 
-    node.write_config({}, {"backup": {"encryption_key_file": ""}})
+    command = f"neumann-admin wal-push --encryption-key-file '' %p {site.repository}/wal"
+    node.write_config({}, {"backup": {"encryption_key_file": ""}, "wal": {"archive_command": command}})
     for section in NODE_RECIPES:
         site.must_run_recipe(section, "n1")
 
 
-def test_a_key_that_a_variable_names_stops_the_jobs(site: StandardToolsSite) -> None:
-    """Bug: the jobs read only the configuration at the default path, and copied plain rows."""
-    directory = site.root / "n1/tmp"  # where the scripts run
-    site.cluster["n1"].must_admin("key-create", directory / "backup.key")
-    (directory / "elsewhere.toml").write_text('[backup]\nencryption_key_file = "backup.key"\n')
+def test_a_key_that_only_the_environment_of_the_service_names_stops_the_jobs(site: StandardToolsSite) -> None:
+    """Bug: the jobs read only the configuration file, and copied plain rows."""
+    node = site.cluster["n1"]
+    key = site.root / "backup.key"
+    node.must_admin("key-create", key)
+    node.must_admin("repo-create", "--repo", site.root / "sealed", "--encryption-key-file", key)
+    node.stop()
+    node.write_config({}, {"backup": {"protect": str(site.root / "sealed")}})
+    node.start(launcher=("env", f"NEUMANN_BACKUP__ENCRYPTION_KEY_FILE={key}", BIN / "neumann"))
+    node.must_admin("cluster-status", "--wait", "30", "--for", "leader")
 
-    for variable in ("NEUMANN_BACKUP__ENCRYPTION_KEY_FILE=backup.key", "NEUMANN_CONFIG=elsewhere.toml"):
-        for section in NODE_RECIPES:
-            ended = site.run_script(f"export {variable}\n{site.recipe(section)}", "n1")
-            assert "refusing an unencrypted copy" in ended.err, (variable, section)
+    for section in NODE_RECIPES:
+        assert "refusing an unencrypted copy" in site.run_recipe(section, "n1").err, section
 
 
 def test_a_job_fails_if_one_of_its_later_steps_does(site: StandardToolsSite) -> None:

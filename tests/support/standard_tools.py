@@ -50,15 +50,12 @@ class StandardToolsSite(Site):
         command: Command = ["env", "-C", directory, "bash", "-c", self.adapted(text, machine)]
         return run(command, self._environ_of(machine))
 
-    def recipe(self, section: str) -> str:
-        """Return the script in a section of the page."""
+    def run_recipe(self, section: str, machine: str) -> CommandResult:
+        """Run the script in a section of the page."""
         [script] = [
             block for block in blocks(self.page) if (block.section, block.language) == (section, "bash")
         ]
-        return script.text
-
-    def run_recipe(self, section: str, machine: str) -> CommandResult:
-        return self.run_script(self.recipe(section), machine)
+        return self.run_script(script.text, machine)
 
     def must_run_recipe(self, section: str, machine: str) -> None:
         ended = self.run_recipe(section, machine)
