@@ -85,7 +85,7 @@ def scene_runbook(site: Site) -> None:
         # The cleanup jobs must keep what the restores below need.
         site.fill("b")
         site.run("n1", "neumann-admin archive-flush")
-        manual.run_by_cron(site, "n1", manual.inline(TOOLS, "find /var/lib/neumann"))
+        manual.run_by_cron(site, "n1", "find /var/lib/neumann/raft/snapshots -mtime +7 -delete")
         manual.run_by_cron(site, "backup", manual.block(TOOLS, "Delete old backups", "bash"))
 
         # Restore to the time before an accidental delete.
