@@ -5,6 +5,7 @@ The host is a local shell, without a network. Tests replace its programs by scri
 
 import contextlib
 import errno
+import os
 import re
 import shlex
 
@@ -151,3 +152,17 @@ def test_new_files_have_the_modes_of_a_local_repository(backend, install, login,
 
     for name in ("small", "large"):
         assert (directory.stat().st_mode & 0o777, (directory / name).stat().st_mode & 0o777) == modes
+
+
+def test_what_root_creates_belongs_to_the_owner_of_the_repository(backend, tmp_path):
+    """Bug: after a backup or a restore by root, the nodes' account could not read the repository."""
+    if os.geteuid() != 0:
+        pytest.skip("only root can give a file away")
+    os.chown(tmp_path / "repo", 1234, 5678)
+
+    backend.create("new/a b*/small", b"row")
+    backend.create("new/large", bytes(100_000))
+
+    created = [tmp_path / "repo/new", *(tmp_path / "repo/new").rglob("*")]
+    assert len(created) == 4
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in created} == {(1234, 5678)}
