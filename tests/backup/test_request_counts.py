@@ -13,10 +13,11 @@ from pathlib import Path
 import pytest
 
 from neumann.backends.s3 import S3Backend
+from neumann.backup.retention.policy import Keep
 from neumann.env.scratch import Spool
 from neumann.errors import ColdObject, Corrupt
 from neumann.format.times import time_text
-from tests.support.aged_repository import LAST_POINT, TABLE, time_of, write_aged
+from tests.support.aged_repository import LAST_POINT, TABLE, add_records, time_of, write_aged
 from tests.support.bucket import LOCATION, serving
 from tests.support.cli import run_admin
 
@@ -114,6 +115,15 @@ def test_a_restore_needs_no_cache_to_be_cheap(name: str, bucket, admin) -> None:
     shutil.rmtree(bucket.root / "records")
     assert admin(*COMMANDS[name]).code == 0
     assert bucket.requests <= RECENT + OVERHEAD
+
+
+@pytest.mark.parametrize("directory", ["snapshots/", "records/backup/"])
+def test_a_listing_reads_the_manifest_and_record_of_each_backup_once(directory: str, bucket, admin) -> None:
+    add_records(bucket.root, Keep())
+
+    assert admin("backup-list").code == 0
+
+    assert {count for key, count in bucket.downloads.items() if key.startswith(directory)} == {1}
 
 
 def test_a_drill_reads_the_log_once_and_in_parallel(bucket, admin) -> None:
