@@ -18,7 +18,7 @@ from datetime import UTC, datetime
 
 import neumann
 from tests.campaigns.kubernetes.guide import GUIDE, PODS, S3_PORT
-from tests.campaigns.kubernetes.real.cluster import OLD_VERSION, RealCluster
+from tests.campaigns.kubernetes.real.cluster import OLD_VERSION
 from tests.support.cluster import ONE_LEADER
 from tests.support.pages import blocks
 from tests.support.remotes import BUCKET
@@ -38,8 +38,6 @@ def install(operator):
     # The pods must also fit into a namespace with a resource quota.
     quota = "kubectl create quota team --hard requests.cpu=4,requests.memory=4Gi"
     edits = [("kubectl apply -k", f"{quota}\nkubectl apply -k")]
-    if isinstance(operator.cluster, RealCluster) and OLD_VERSION == "0.16.0":  # It lacks this command.
-        edits.append((r"kubectl exec .* repo-create\n", ""))
     operator.follow("Install", edits)
 
     operator.use_the_new_token()
