@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from neumann.backup.archive.bound import Bound
 from neumann.client.undo.conditions import is_field_name
 from neumann.client.undo.row_change import RowChange
-from neumann.offline.changes.bounds import Bound
 from neumann.offline.changes.change_builder import FIELDS_NAMED
 from neumann.offline.changes.rates import steady_parts
 from neumann.offline.changes.result import ReadRange

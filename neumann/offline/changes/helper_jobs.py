@@ -11,6 +11,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
 
+from neumann.backup.archive.bound import Bound
 from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.archive.targets import Target
 from neumann.backup.files.access import opened
@@ -21,7 +22,7 @@ from neumann.errors import BadInput, BeyondArchive
 from neumann.format.helper_messages import SummarizeChangesRequest, SummarizeChangesResult
 from neumann.format.naming import UNNAMED, WITHOUT_SESSION
 from neumann.format.times import time_text
-from neumann.offline.changes.bounds import Bound, parse_bound
+from neumann.offline.changes.bounds import parse_bound
 from neumann.offline.changes.documents import (
     BoundJson,
     BucketJson,

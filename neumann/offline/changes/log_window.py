@@ -9,13 +9,14 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from neumann.backup.archive import timelines
+from neumann.backup.archive.bound import BoundLike
 from neumann.backup.archive.catalog import LogPart
 from neumann.backup.archive.running import NOT_RUNNING, Running
 from neumann.backup.restorable.path import CutPoint
 from neumann.backup.restore.plan import Plan
 from neumann.errors import ArchiveGap, BadInput
 from neumann.format.history import HistoryRecord
-from neumann.offline.changes.bounds import BoundLike, Planner, bound_of, leads_to
+from neumann.offline.changes.bounds import Planner, bound_of, leads_to
 from neumann.offline.changes.filters import Filter
 from neumann.offline.changes.selection import Selection
 from neumann.offline.changes.spans import Span, index_after_gaps, index_before_gaps

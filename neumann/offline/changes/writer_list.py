@@ -13,11 +13,12 @@ from functools import reduce
 from operator import add
 from typing import NamedTuple
 
+from neumann.backup.archive.bound import Bound
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.env.interfaces import Env
 from neumann.format.naming import UNNAMED, Writer, exact_selector
 from neumann.format.times import time_text
-from neumann.offline.changes.bounds import Bound, Planner, bound_of
+from neumann.offline.changes.bounds import Planner, bound_of
 from neumann.offline.changes.documents import RunJson
 from neumann.offline.changes.earlier import EarlierLog
 from neumann.offline.changes.log_window import Query, find_window
