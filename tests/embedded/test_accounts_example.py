@@ -27,13 +27,17 @@ neumann.open = functools.partial(neumann.open, node_id="a", listen=peers["a"], p
 from accounts_service import app
 """
 
-# The example with a periodic job that raises in its first run.
+# The example with a periodic job that raises in its first run, and a route that names an unknown field.
 WITH_AN_ERROR = """
 from accounts_service import app, users
 async def fail():
     del users.count
     raise ValueError
 users.count = fail
+
+@app.get("/bug")
+async def bug():
+    return [row async for row in users.find(order_by="mistyped")]
 """
 
 
@@ -66,6 +70,7 @@ def test_the_service(tmp_path):
         assert [user["email"] for user in first["users"]] == ["c", "b"]
         assert [user["email"] for user in rest["users"]] == ["a"]
         assert status_code(app, "GET", "/users?after=nonsense") == 400
+        assert status_code(app, "GET", "/bug") == 500, "the programmer's mistake is not the visitor's"
 
         # Each gets a credit of 5, and the periodic job recovers from its error.
         wait_until(lambda: credit_of_each_user(app) == [5, 5, 5], "jobs are done")

@@ -13,12 +13,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from typing import Annotated
 from uuid import UUID, uuid4
 
-from fastapi import FastAPI, HTTPException, Request
+from fastapi import FastAPI, HTTPException, Query, Request
 from fastapi.responses import JSONResponse
 
 import neumann
+from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Paused, TooLarge, Unavailable
 
 log = logging.getLogger(__name__)
 
@@ -90,10 +92,15 @@ class Page:
 
 
 @app.get("/users")
-async def newest_users(after: str = "", limit: int = 20) -> Page:
-    """`after` is the cursor of the previous page. An invalid one raises BadInput, which is status 400."""
+async def newest_users(after: str = "", limit: Annotated[int, Query(ge=1, le=100)] = 20) -> Page:
+    """`after` is the cursor of the previous page."""
     rows = users.find(order_by="joined", reverse=True, after=after, limit=limit)
-    page = [row.value async for row in rows]
+    try:
+        page = [row.value async for row in rows]
+    except BadInput as error:
+        if error.detail.get("argument") == "after":
+            raise HTTPException(400, "the cursor is invalid") from None
+        raise
     return Page(page, rows.cursor if page else "")
 
 
@@ -131,7 +138,13 @@ async def ready() -> JSONResponse:
     return JSONResponse({"verdict": status.verdict}, 503 if status.verdict == "DOWN" else 200)
 
 
-@app.exception_handler(neumann.NeumannError)
-async def store_error(request: Request, error: neumann.NeumannError) -> JSONResponse:
-    """503 means that the write was not applied, and 504 that its outcome is unknown."""
+@app.exception_handler(Unavailable)
+@app.exception_handler(Paused)
+@app.exception_handler(OutcomeUnknown)
+@app.exception_handler(TooLarge)
+async def store_error(request: Request, error: NeumannError) -> JSONResponse:
+    """503 means that nothing was written, and 504 that the outcome is unknown.
+
+    Any other error is a bug or needs an operator, so the framework logs it, and responds with 500.
+    """
     return JSONResponse({"error": str(error)}, error.http_status)

@@ -20,6 +20,7 @@ from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 
 import neumann
+from neumann.errors import NeumannError, OutcomeUnknown, Paused, TooLarge, Unavailable
 
 NODE_ID, CERTS = os.environ["NODE_ID"], os.environ["CERTS"]
 PEERS = dict(peer.split("=") for peer in os.environ["PEERS"].split(","))
@@ -48,9 +49,15 @@ async def lifespan(app: FastAPI) -> AsyncIterator[None]:
 app = FastAPI(lifespan=lifespan)
 
 
-@app.exception_handler(neumann.NeumannError)
-async def store_error(request: Request, error: neumann.NeumannError) -> JSONResponse:
-    """503 means that nothing was written, and 504 that the outcome is unknown."""
+@app.exception_handler(Unavailable)
+@app.exception_handler(Paused)
+@app.exception_handler(OutcomeUnknown)
+@app.exception_handler(TooLarge)
+async def store_error(request: Request, error: NeumannError) -> JSONResponse:
+    """503 means that nothing was written, and 504 that the outcome is unknown.
+
+    Any other error is a bug or needs an operator, so the framework logs it, and responds with 500.
+    """
     return JSONResponse({"error": str(error)}, error.http_status)
 
 

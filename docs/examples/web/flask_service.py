@@ -13,15 +13,22 @@ import os
 from flask import Flask
 
 import neumann.sync
+from neumann.errors import NeumannError, OutcomeUnknown, Paused, TooLarge, Unavailable
 
 # With --preload this runs once, and the workers inherit the store. gunicorn's exit closes it.
 db = neumann.sync.open(os.environ["DATA_DIR"], protect=os.environ["BACKUPS"], restore_if_missing=True)
 app = Flask(__name__)
 
 
-@app.errorhandler(neumann.NeumannError)
-def store_error(error: neumann.NeumannError) -> tuple[dict[str, str], int]:
-    """503 means that nothing was written, and 504 that the outcome is unknown."""
+@app.errorhandler(Unavailable)
+@app.errorhandler(Paused)
+@app.errorhandler(OutcomeUnknown)
+@app.errorhandler(TooLarge)
+def store_error(error: NeumannError) -> tuple[dict[str, str], int]:
+    """503 means that nothing was written, and 504 that the outcome is unknown.
+
+    Any other error is a bug or needs an operator, so the framework logs it, and responds with 500.
+    """
     return {"error": str(error)}, error.http_status
 
 
