@@ -9,11 +9,12 @@ Each test runs on every kind of store `db` (see conftest.py). `name` is a name t
 
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from decimal import Decimal
 
 import pytest
 
-from neumann import Put, one_of
+from neumann import Extend, Put, one_of
 from neumann.errors import BadInput, LockLost, RefusedByState
 from neumann.format.command import EXPIRY_TABLE, expiry_key
 from tests.contract import covers
@@ -298,6 +299,75 @@ def test_an_update_of_an_expiring_row_must_say_what_becomes_of_its_expiry(db, na
     assert update("confirmed", keep_expiry=False) == 1
     assert update("confirmed") == 2
     assert update("rewritten") == 1
+
+
+def lifetime_s(db, table, key):
+    """Return the lifetime of an existing row, or None if it is permanent."""
+    record = db.get(EXPIRY_TABLE, expiry_key(table, key))
+    applies = record and (record.value["revision"] or record.revision) == db.get(table, key).revision
+    return record.value["seconds"] if applies else None
+
+
+@pytest.fixture(params=["store", "typed", "transaction", "typed in a transaction"])
+def add_one(request, db, name):
+    """A function of a key and options, which adds 1 to a row through one of the four `update` methods."""
+
+    def update(target, key, options):
+        if "typed" in request.param:
+            return target.table(name, Tally).update(
+                key, lambda old: Tally(old.n + 1 if old else 1), **options
+            )
+        return target.update(name, key, lambda old: {"n": old["n"] + 1 if old else 1}, **options)
+
+    if "transaction" in request.param:
+        return lambda key, **options: db.transact(lambda tx: update(tx, key, options))
+    return lambda key, **options: update(db, key, options)
+
+
+@dataclass
+class Tally:
+    n: int
+
+
+def test_expires_in_alone_sets_the_expiry_of_an_update(db, name, add_one):
+    db.batch([Put(name, key, {"n": 0}, expires_in=500) for key in ("sliding", "confirmed")])
+    db.put(name, "permanent", {"n": 0})
+
+    for key in ("sliding", "permanent", "new"):
+        add_one(key, expires_in=900)
+    add_one("confirmed", expires_in=None)
+
+    lifetimes = {row.key: lifetime_s(db, name, row.key) for row in db.scan(name)}
+    assert lifetimes == {"sliding": 900, "permanent": 900, "new": 900, "confirmed": None}
+
+
+def test_an_update_that_keeps_the_expiry_creates_a_row_only_with_expires_in(db, name, add_one):
+    """Bug: a cart that had just expired came back as a permanent row."""
+    db.put(name, "expiring", {"n": 0}, expires_in=500)
+    db.put(name, "permanent", {"n": 0})
+
+    with pytest.raises(BadInput):
+        add_one("refused", keep_expiry=True)
+    for key in ("expiring", "permanent", "new"):
+        add_one(key, keep_expiry=True, expires_in=900)
+    add_one("new and permanent", keep_expiry=True, expires_in=None)
+
+    lifetimes = {row.key: lifetime_s(db, name, row.key) for row in db.scan(name)}
+    assert lifetimes == {"expiring": 500, "permanent": None, "new": 900, "new and permanent": None}
+
+
+def test_expires_in_takes_a_timedelta(db, name):
+    day = timedelta(days=1)
+
+    db.put(name, "put", 0, expires_in=day)
+    db.update(name, "update", lambda _: 0, expires_in=day)
+    db.increment(name, "increment", expires_in=day)
+    db.transact(lambda tx: tx.put(name, "transaction", 0, expires_in=day))
+    db.batch([Put(name, "batch", 0, expires_in=day), Extend(name, "extend", db.put(name, "extend", 0), day)])
+    with pytest.raises(BadInput):
+        db.put(name, "past", 0, expires_in=-day)
+
+    assert [lifetime_s(db, name, row.key) for row in db.scan(name)] == [day.total_seconds()] * 6
 
 
 def test_an_update_does_not_end_the_expiry_of_an_earlier_put_in_its_transaction(db, name):

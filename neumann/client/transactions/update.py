@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
+from types import EllipsisType
 from typing import Any, TypeVar
 
 from neumann.client.arguments import call_plain
@@ -26,13 +28,13 @@ class BufferedUpdate(BaseUpdate):
         table: str,
         key: str,
         keep_expiry: bool | None,
-        expires_in: float | None = None,
+        expires_in: float | timedelta | EllipsisType | None,
     ) -> None:
         super().__init__(table, key, keep_expiry, expires_in)
         self._attempt = attempt
 
     async def read(self) -> None:
-        """Read the row, and also its expiry record unless the expiry is to end."""
+        """Read the row, and also its expiry record unless the update replaces the expiry."""
         attempt = self._attempt
         row = await attempt.get(self.table, self.key)
         if row is None or not row.revision or not self._record_key:  # A buffered put has revision 0.

@@ -200,7 +200,7 @@ async def _update(tx: Transaction, random: Random, name: str, group: str) -> lis
         steps.append(("value", key, old))
         return _value(random, name)
 
-    value = await tx.update(ROWS, key, change, keep_expiry=random.random() < 0.5)
+    value = await tx.update(ROWS, key, change, keep_expiry=random.random() < 0.5, expires_in=None)
     return [*steps, ("write", key, value)]
 
 
