@@ -5,7 +5,7 @@
 
 const PAGE_ROWS = 50;
 const SQL_ROWS_SHOWN = 500;
-const INTERNAL_TABLE = /^(locks$|neumann_(expiry$|lock_queue$|jobs_))/; // as in format/command.py
+const INTERNAL_TABLE = /^(locks$|neumann_(expiry$|models$|lock_queue$|jobs_))/; // as in format/command.py
 
 let latestRead = null; // the promise of the latest read, so that an outdated response is ignored
 let readRequest = null; // its AbortController
