@@ -311,7 +311,7 @@ class Mounts(Backends):
 
 
 class SimCommands:
-    """The simulated `run_command`: knows cp, cmp, sync, wal-push, test [!] -f, true and false, joined by &&.
+    """The simulated `run_command`: knows cp, cmp, sync, wal-push, test, true and false, joined by &&.
 
     Paths below `shared_root` are on the shared disk, like a mounted archive; all others are on the node's.
     """
@@ -375,6 +375,9 @@ class SimCommands:
             case ["test", "-f", name]:
                 disk, path = locate(name)
                 return int(not disk.exists(path)), ""
+            case ["test", "-s", name]:
+                disk, path = locate(name)
+                return int(not (disk.exists(path) and disk.stat(path).size_bytes)), ""
             case ["test", "!", "-f", name]:
                 disk, path = locate(name)
                 return int(disk.exists(path)), ""
