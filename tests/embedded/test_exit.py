@@ -112,6 +112,7 @@ os.rename(data_dir, data_dir + ".moved")  # This makes the store fail at exit.
     "ending",
     [pytest.param("", id="never closed"), pytest.param("atexit.register(db.close)", id="closed at exit")],
 )
+@pytest.mark.usefixtures("short_stops")
 def test_a_program_whose_last_write_is_not_uploaded_fails(tmp_path, ending):
     """Bug: a job exited with 0, although the next run in a new container lacked its last write."""
     program = f"""

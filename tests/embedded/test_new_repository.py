@@ -73,6 +73,7 @@ def test_a_refused_open_leaves_the_running_node_alone(tmp_path):
         assert count_rows("repo") == 0, "a relative path is created"
 
 
+@pytest.mark.usefixtures("short_stops")
 def test_the_lost_repository_of_a_trial_is_not_created_again():
     with neumann.sync.open("data", protect="repo") as db:
         db.put("t", "k", 1)

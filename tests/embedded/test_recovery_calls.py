@@ -137,7 +137,7 @@ def test_a_backup_of_a_store_that_is_open_without_protect_names_that_setting():
 # --- a lost repository -----------------------------------------------------------------------------
 
 
-@pytest.mark.usefixtures("stopped")
+@pytest.mark.usefixtures("stopped", "short_stops")
 def test_wait_protected_and_close_name_the_remedy_for_a_lost_repository(repo):
     """Bug: they advised waiting and opening the store again, which cannot help."""
     Path(repo).rename("unmounted")

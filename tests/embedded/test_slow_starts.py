@@ -2,8 +2,7 @@
 
 `open` compares an existing directory with the repository, and gives up on a silent one after COMPARE_S,
 or after GLANCE_S without `restore_if_missing`.
-`close` has SHUTDOWN_S for its upload. An automatically restored store gets "overtime" for unfinished backup
-work once its log is uploaded.
+`close` has SHUTDOWN_S for its upload and for unfinished backup work.
 
 An instance is one run of a simulated application. Its `open` and `close` return an error or None, and
 `link.read_s` delays its reads from the repository.
@@ -84,12 +83,12 @@ def test_a_silent_repository_refuses_the_start_but_not_one_without_restore_if_mi
 
 
 @pytest.mark.parametrize("end", ["close", "upload_before_exit"])
-def test_overtime_covers_the_first_look_for_rivals(end, monkeypatch):
-    """The search for other instances in the repository, the "rivals", takes longer than SHUTDOWN_S here."""
+def test_a_stop_waits_for_the_first_look_for_rivals(end, monkeypatch):
+    """The search for other instances in the repository, the "rivals", takes half of SHUTDOWN_S here."""
     decide = Rivals._decide
 
     def decide_slowly(rivals):
-        pause(SHUTDOWN_S + 4)
+        pause(SHUTDOWN_S / 2 - 1)
         return decide(rivals)
 
     async def script(world, outdated, current, empty):
@@ -102,7 +101,7 @@ def test_overtime_covers_the_first_look_for_rivals(end, monkeypatch):
     after_runs_on_two_machines(script)
 
 
-def test_a_repository_that_hangs_from_the_start_gets_no_overtime():
+def test_a_repository_that_hangs_from_the_start_does_not_prolong_the_stop():
     async def script(world, outdated, current, empty):
         instance = world.start(current)
         instance.link.on_request = lambda operation, key: pause(1000)

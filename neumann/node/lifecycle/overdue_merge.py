@@ -19,7 +19,8 @@ from neumann.storage.store import compaction
 log = get_logger("neumann.replica.snapshots")
 
 WAIT_S_MAX = 15.0
-"""Together with the last upload and backup, this fits into the minute that `close` allows."""
+_LAST_UPLOAD_S = 8.0
+"""The part of the shutdown's time that the wait leaves to the last upload and its confirmation."""
 
 
 async def finish(replica: Replica) -> None:
@@ -31,19 +32,16 @@ async def finish(replica: Replica) -> None:
         return
 
     expected_s = compaction.expected_s(compaction.inputs_of(replica.store.manifest))
-    if expected_s > WAIT_S_MAX and not replica.snapshots.checkpointer.finished_compaction:
+    wait_s = min(WAIT_S_MAX, replica.archiving.time_left_s() - _LAST_UPLOAD_S)
+    if wait_s <= 0 or (expected_s > wait_s and not replica.snapshots.checkpointer.finished_compaction):
         _warn(replica)
         return
 
-    log.info("waiting up to %g s for a merge that earlier runs did not finish", WAIT_S_MAX)
-    loop = asyncio.get_running_loop()
-    began_s = loop.time()
+    log.info("waiting up to %.0f s for a merge that earlier runs did not finish", wait_s)
     try:
-        await asyncio.wait_for(_install(replica), WAIT_S_MAX)
+        await asyncio.wait_for(_install(replica), wait_s)
     except TimeoutError:
         _warn(replica)
-    finally:
-        replica.archiving.extend_deadline(loop.time() - began_s)
 
 
 def _is_overdue(replica: Replica) -> bool:

@@ -66,7 +66,7 @@ class BusyHost(Host):
 @pytest.mark.parametrize("is_embedded", [True, False])
 @simulated
 async def test_only_an_embedded_job_gets_more_time_to_verify_and_expire(cluster, is_embedded):
-    """A server's stop ends after SHUTDOWN_S, but the `close` of an embedded store may finish these jobs."""
+    """A server still takes writes, so it stops soon. The `close` of an embedded store finishes these jobs."""
     await cluster.start()
     await cluster.segments(1)
     [old] = cluster.world.hosts
@@ -87,8 +87,7 @@ async def test_only_an_embedded_job_gets_more_time_to_verify_and_expire(cluster,
     started_s = cluster.world.loop.time()
     await host.stop()
 
-    took_longer = cluster.world.loop.time() - started_s > SHUTDOWN_S + 0.5
-    assert took_longer == is_embedded
+    assert cluster.world.loop.time() - started_s < SHUTDOWN_S
     [expiry_record] = cluster.keys("expiry.json")
     has_expired = timeline.encode() in cluster.world.storage.objects[expiry_record]
     assert has_expired == is_embedded

@@ -1,7 +1,7 @@
 """A protected store whose runs are all shorter than its pending merge of table files.
 
 A stop cancels a merge, the next run starts it over, and meanwhile no other merge can begin. So once the merge
-is *overdue*, a stop waits up to WAIT_S_MAX for it, in addition to the SHUTDOWN_S for the last upload.
+is *overdue*, a stop waits up to WAIT_S_MAX for it, out of the SHUTDOWN_S that it has in all.
 `compaction.FAN` is the number of table files that fill a tier.
 
 `@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory.
@@ -69,7 +69,7 @@ async def test_a_few_stops_wait_so_that_table_files_do_not_pile_up(cluster, monk
     table_file_counts, stops_s = await short_runs(cluster, monkeypatch, merge_s=WAIT_S_MAX - 1)
 
     assert max(table_file_counts) <= 3 * compaction.FAN
-    waiting_stops = sum(stop_s > SHUTDOWN_S for stop_s in stops_s)
+    waiting_stops = sum(stop_s > WAIT_S_MAX / 2 for stop_s in stops_s)
     assert 0 < waiting_stops <= RUNS / compaction.FAN
     assert not modules_that_warned(caplog), "the wait must leave time for the last upload"
 
@@ -83,7 +83,7 @@ async def test_a_stop_warns_of_a_merge_that_takes_too_long(cluster, monkeypatch,
 
     _, stops_s = await short_runs(cluster, monkeypatch, merge_s=600)
 
-    assert max(stops_s) < SHUTDOWN_S + (0 if is_expected else WAIT_S_MAX)
+    assert max(stops_s) < (WAIT_S_MAX / 2 if is_expected else SHUTDOWN_S)
     assert modules_that_warned(caplog) == {"overdue_merge"}
 
 
@@ -111,13 +111,14 @@ async def test_a_stop_installs_a_finished_merge_of_any_size(cluster, monkeypatch
 
 
 @simulated
-async def test_the_wait_takes_no_time_from_the_last_upload(cluster, monkeypatch, caplog):
+async def test_the_wait_leaves_time_for_the_last_upload(cluster, monkeypatch, caplog):
     """Bug: only 2 s were left for the upload and its confirmation."""
     host = await overdue_run(cluster, monkeypatch)
     real_finish = Leadership.finish
+    upload_s = 6
 
     async def slow_finish(self, through):
-        await asyncio.sleep(SHUTDOWN_S / 2)
+        await asyncio.sleep(upload_s)
         await real_finish(self, through)
 
     monkeypatch.setattr(Leadership, "finish", slow_finish)
@@ -125,5 +126,5 @@ async def test_the_wait_takes_no_time_from_the_last_upload(cluster, monkeypatch,
     began_s = cluster.world.loop.time()
     await host.stop()
 
-    assert cluster.world.loop.time() - began_s > SHUTDOWN_S
+    assert cluster.world.loop.time() - began_s > WAIT_S_MAX / 2 + upload_s
     assert not modules_that_warned(caplog)

@@ -74,7 +74,7 @@ async def test_a_follower_leaves_later_writes_to_its_leader(cluster):
 
 @pytest.mark.parametrize("writes", [False, True])
 @simulated
-async def test_a_repository_that_hangs_is_awaited_twice_only_for_missing_writes(cluster, writes):
+async def test_a_repository_that_hangs_is_awaited_only_once(cluster, writes):
     await cluster.start()
     [host] = cluster.world.hosts
     cluster.world.link.is_hanging = True
@@ -89,7 +89,7 @@ async def test_a_repository_that_hangs_is_awaited_twice_only_for_missing_writes(
         await begin_exit(host)
     await host.stop()
 
-    assert cluster.world.loop.time() - started_s < (2 if writes else 1) * SHUTDOWN_S + 1
+    assert cluster.world.loop.time() - started_s < SHUTDOWN_S + 3  # The stop makes one last attempt.
 
 
 @simulated

@@ -98,6 +98,11 @@ class CommandTail:
             if not is_archived():
                 await self.finish(replica, self._log.archivable_index())
 
+    def delay(self, replica: Context) -> str:
+        if self._archiver.pushed_through >= self._log.last_write_index():
+            return ""
+        return self._archiver.status.last_error or "archive_command has not ended"
+
 
 def _write_tail(context: Context, first_index: int, last_index: int) -> str:
     """Write the committed frames of the open segment to a scratch file, and return its path."""

@@ -1,0 +1,134 @@
+"""A stop has SHUTDOWN_S to upload the log, and a node without peers keeps trying for that long.
+
+`@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory.
+`is_uploaded()` tells whether a restore would have the last write.
+"""
+
+import asyncio
+import logging
+
+import pytest
+
+from neumann.embedded.closing import require_last_upload, upload_before_exit
+from neumann.errors import Unavailable
+from neumann.node.protection.schedule import Schedule
+from neumann.node.replica.archive.archiving import SHUTDOWN_S
+from tests.node.protection.simulated import simulated
+
+pytestmark = pytest.mark.integration
+
+SHORT_OUTAGE_S = 20
+DOCKER_KILLS_AFTER_S = 10
+
+for_each_outage = pytest.mark.parametrize("outage", ["fails", "hangs"])
+
+
+async def write_in_outage(cluster, outage):
+    cluster.world.storage.is_down = outage == "fails"
+    cluster.world.link.is_hanging = outage == "hangs"
+    await cluster.world.write()
+
+
+def end_outage(cluster):
+    cluster.world.storage.is_down = False
+    cluster.world.link.is_hanging = False
+
+
+async def close(host, *, retries=True):
+    """Stop the node as the `close` of an embedded store does, and raise if writes may be missing."""
+    check_last_upload = require_last_upload(host.node, retries=retries)
+    await host.process.call(host.node.stop())
+    check_last_upload()
+
+
+async def stop_server(host):
+    await host.stop()
+
+
+async def begin_exit(host):
+    await host.process.call(upload_before_exit(host.node, lambda: True))
+
+
+for_each_ending = pytest.mark.parametrize("end", [close, stop_server, begin_exit])
+
+
+@for_each_outage
+@for_each_ending
+@simulated
+async def test_a_stop_outlasts_a_short_outage_and_reports_it_before_a_kill(cluster, caplog, outage, end):
+    """Bug: `close` gave up after 8 s and a server at once, so a container lost acknowledged writes."""
+    await cluster.start()
+    await write_in_outage(cluster, outage)
+
+    ending = asyncio.create_task(end(cluster.world.leader()))
+    await asyncio.sleep(DOCKER_KILLS_AFTER_S - 1)
+    assert [record.levelno for record in caplog.records].count(logging.ERROR) == 1
+
+    await asyncio.sleep(SHORT_OUTAGE_S - DOCKER_KILLS_AFTER_S + 1)
+    end_outage(cluster)
+    await ending
+    assert cluster.is_uploaded()
+
+
+@for_each_outage
+@simulated
+async def test_an_exit_and_its_stop_share_one_budget(cluster, outage):
+    await cluster.start()
+    host = cluster.world.leader()
+    await write_in_outage(cluster, outage)
+
+    async with asyncio.timeout(30):  # The manual asks for this time between SIGTERM and SIGKILL.
+        with pytest.raises(Unavailable):
+            await begin_exit(host)
+        with pytest.raises(Unavailable):
+            await close(host)
+
+
+@simulated
+async def test_a_slow_exit_handler_takes_no_time_from_the_upload_of_its_write(cluster):
+    await cluster.start()
+    host = cluster.world.leader()
+    await begin_exit(host)
+    await asyncio.sleep(2 * SHUTDOWN_S)
+
+    await write_in_outage(cluster, "fails")
+    cluster.world.loop.call_later(SHORT_OUTAGE_S, end_outage, cluster)
+    await close(host)
+
+    assert cluster.is_uploaded()
+
+
+@simulated
+async def test_the_log_is_confirmed_before_a_slow_backup(cluster, monkeypatch):
+    """An outage that begins during the backup does not fail the `close`."""
+    await cluster.start(upload_interval=60.0)
+    monkeypatch.setattr(Schedule, "is_overdue", lambda schedule, view: True)
+    await cluster.request_status()  # The stop then needs no probe, which would confirm the log too.
+    await cluster.world.write()
+
+    cluster.world.loop.call_later(SHUTDOWN_S / 2, setattr, cluster.world.storage, "is_down", True)
+    await close(cluster.world.leader())
+
+
+@for_each_outage
+@simulated
+async def test_an_outage_barely_delays_the_next_node_on_the_same_directory(cluster, outage):
+    await cluster.start()
+    await write_in_outage(cluster, outage)
+
+    with pytest.raises(Unavailable):
+        await asyncio.wait_for(close(cluster.world.leader(), retries=False), DOCKER_KILLS_AFTER_S)
+
+
+@for_each_outage
+@simulated
+async def test_an_outage_barely_delays_the_handover_of_a_leader(cluster, outage):
+    await cluster.start(nodes=3)
+    old_leader = cluster.world.leader()
+    await write_in_outage(cluster, outage)
+
+    stopping = asyncio.create_task(old_leader.stop())
+    await asyncio.sleep(DOCKER_KILLS_AFTER_S - 1)
+
+    assert cluster.world.leader() not in (None, old_leader)
+    await stopping
