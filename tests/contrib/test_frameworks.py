@@ -26,7 +26,7 @@ import neumann.sync
 from neumann.contrib import django
 from neumann.contrib.apscheduler import NeumannJobStore, NeumannScheduler
 from neumann.env.clock import RealClock
-from neumann.errors import Paused, TooLarge
+from neumann.errors import Paused
 from neumann.format.times import NS_PER_S
 from tests.support.pages import DOCS, blocks
 from tests.support.polling import wait_until
@@ -36,6 +36,7 @@ GUIDE_DJANGO_SETTINGS, GUIDE_SCHEDULER_PROGRAM = (
     block.text for block in blocks(DOCS / "guides/frameworks.md")
 )
 LATER = datetime(2999, 1, 1, tzinfo=UTC)
+TOO_LARGE = bytes(2**20 + 1)
 
 
 @pytest.fixture(scope="module", params=["directory", "cluster"])
@@ -124,32 +125,112 @@ def test_an_entry_ends_at_its_timeout_even_if_its_row_remains(cache, monkeypatch
 
 @pytest.mark.integration
 @pytest.mark.parametrize("value", [7, {"user": "ann"}, b"@"])
-def test_workers_with_and_without_deadlines_read_each_others_entries(cache, value):
-    """Release 0.16.0 stores an integer as it is, and any other value as a pickle."""
-    row_key = cache.make_key("shared")
+def test_an_entry_that_was_stored_without_a_deadline_is_read(cache, value):
+    """Release 0.16.0 has stored an integer as it is, and any other value as a pickle."""
+    stored = value if value == 7 else pickle.dumps(value)
+    cache._db.put("django_cache", cache.make_key("old"), stored, expires_in=600)
 
-    cache._db.put("django_cache", row_key, value if value == 7 else pickle.dumps(value), expires_in=600)
-    assert cache.get("shared") == value
-
-    cache.set("shared", value, timeout=600)
-    assert pickle.loads(cache._db.get("django_cache", row_key).value) == value
+    assert cache.get("old") == value
 
 
 @pytest.mark.integration
-def test_a_value_that_is_too_large_leaves_an_older_one_only_if_that_is_the_only_copy(cache):
-    """Bug: `cached_db` only logs an error of the cache, so the next request read the older session."""
-    cached_db_session = "django.contrib.sessions.cached_db" + "abc"
-    cache_session = "django.contrib.sessions.cache" + "abc"
-    keys = [cached_db_session, cache_session, "page"]
-    cache.set_many(dict.fromkeys(keys, "older"))
-    too_large = bytes(2**20 + 1)
+def test_a_value_that_does_not_fit_is_forgotten_with_the_older_one(cache):
+    """Bug: a view failed with TooLarge if its page was too large to cache."""
+    cache.set("page", "older")
 
-    cache.set(cached_db_session, too_large)
-    for key in (cache_session, "page"):
-        with pytest.raises(TooLarge):
-            cache.set(key, too_large)
+    cache.set("page", TOO_LARGE)
 
-    assert cache.get_many(keys) == {cache_session: "older"}
+    assert cache.get("page") is None
+    assert not cache.add("page", TOO_LARGE)
+    assert cache.get_or_set("page", TOO_LARGE) == TOO_LARGE
+
+
+@pytest.mark.integration
+@pytest.mark.filterwarnings("ignore::django.core.cache.CacheKeyWarning")
+@pytest.mark.parametrize("length", [5000, 2**21])
+def test_a_key_that_does_not_fit_is_always_missing(cache, length):
+    key = "k" * length
+
+    cache.set(key, 1)
+
+    assert cache.get_or_set(key, 2) == 2
+    assert cache.get_many([key]) == {}
+    assert not cache.touch(key)
+    assert not cache.delete(key)
+
+
+@pytest.mark.integration
+def test_an_entry_without_room_for_a_deadline_is_forgotten_at_its_touch(cache):
+    largest = next(
+        value
+        for value in (TOO_LARGE[:-spare] for spare in range(1, 100))
+        if cache.add("full", value, timeout=None)
+    )
+    assert cache.get("full") == largest
+
+    assert not cache.touch("full", 600)
+    assert "full" not in cache
+
+
+SESSIONS = """
+import django, neumann.sync, pytest
+from django.conf import settings
+from django.core.management import call_command
+
+CACHE = {"BACKEND": "neumann.contrib.django.NeumannCache", "LOCATION": "data", "OPTIONS": {"shared": False}}
+settings.configure(
+    SECRET_KEY="test",
+    SESSION_ENGINE="__main__",
+    INSTALLED_APPS=["django.contrib.sessions"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    CACHES={"default": CACHE},
+)
+django.setup()
+call_command("migrate", verbosity=0)
+from django.contrib.sessions.backends import cache, cached_db
+from django.core.cache import caches
+
+db = caches["default"]._db
+db.ready()
+node = db.transport.inner.node
+
+def backends(base):
+    yield base
+    yield type("WithOwnPrefix", (base,), {"cache_key_prefix": "mine"})
+
+def log_in():
+    session = SessionStore()
+    session["role"] = "admin"
+    session.save()
+    return session
+
+for SessionStore in backends(cache.SessionStore):
+    session = log_in()
+    session["draft"] = "x" * 2**21
+    with pytest.raises(neumann.errors.TooLarge):
+        session.save()
+    assert dict(SessionStore(session.session_key)) == {"role": "admin"}
+
+for SessionStore in backends(cached_db.SessionStore):
+    demoted, leaving = log_in(), log_in()
+    left_key = leaving.session_key
+    db.transport.run(node.pause_writes())
+    demoted["role"] = "guest"
+    demoted.save()
+    leaving.flush()
+    db.transport.run(node.resume_writes())
+    assert SessionStore(demoted.session_key)["role"] == "guest"
+    assert "role" not in SessionStore(left_key)
+
+caches["default"].set("mine-but-no-session", 1)
+print(caches["default"].get("mine-but-no-session"))
+"""
+
+
+@pytest.mark.integration
+def test_a_session_is_neither_forgotten_for_its_size_nor_set_back_by_a_pause(tmp_path):
+    """Bug: `cached_db` only logs a refused write of the cache, so the next request read the older session."""
+    assert run_program(SESSIONS, tmp_path) == "1"
 
 
 @pytest.mark.integration
@@ -437,6 +518,31 @@ def test_an_explicit_grace_time_applies():
 
     assert scheduler.add_job(int).misfire_grace_time == 5
     scheduler.shutdown()
+
+
+@pytest.mark.parametrize(
+    ("job_defaults", "options", "grace_s"),
+    [
+        ({}, {"trigger": "cron", "minute": "*"}, None),
+        ({}, {"trigger": "cron", "minute": "*", "coalesce": False}, 300),
+        ({"coalesce": False}, {"trigger": "interval", "minutes": 1}, 300),
+        ({"coalesce": False}, {"trigger": "interval", "minutes": 1, "coalesce": True}, None),
+        ({"coalesce": False}, {"trigger": "date"}, None),
+        ({"coalesce": False}, {"trigger": "interval", "minutes": 1, "misfire_grace_time": None}, None),
+        ({"coalesce": False, "misfire_grace_time": None}, {"trigger": "interval", "minutes": 1}, None),
+    ],
+    ids=str,
+)
+def test_only_a_recurring_job_that_does_not_coalesce_has_a_limited_grace(job_defaults, options, grace_s):
+    """Bug: after two days of downtime, such a job ran once for every minute that it had missed."""
+    scheduler = NeumannScheduler(job_defaults=job_defaults)
+    before_start = scheduler.add_job(int, **options)
+    scheduler.start(paused=True)
+    after_start = scheduler.add_job(int, **options)
+    scheduler.shutdown()
+
+    assert before_start.misfire_grace_time == grace_s
+    assert after_start.misfire_grace_time == grace_s
 
 
 class RefusingStore:
