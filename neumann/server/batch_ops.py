@@ -89,6 +89,15 @@ def parse(position: int, op: Any) -> Op:
     return _CODES[name], row["table"], row["key"], _parse_condition(position, row), packed
 
 
+def unpack(body: bytes) -> command.Command:
+    """Decode a body that is a batch command already. The leader validates its operations."""
+    *head, operations = command.decode(body)
+    *expected_head, _ = command.batch([])
+    if head != expected_head:
+        raise BadInput("the body is not a batch command without a session")
+    return command.batch(operations)
+
+
 def expiry_records(json_ops: Sequence[Any]) -> dict[int, Op]:
     """Return the expiry record of each put with `expires_in`, by list index. The ops have passed `parse`."""
     puts = (op.get("put", ()) for op in json_ops)

@@ -13,7 +13,8 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping
 
-from neumann.errors import NeumannError, Unauthorized
+from neumann import __version__
+from neumann.errors import BadInput, NeumannError, Unauthorized
 from neumann.node.replica.metrics import Histogram
 
 _RETRY_AFTER_S = 1
@@ -72,4 +73,6 @@ def error_response(error: NeumannError, status: int | None = None) -> Response:
     headers = {"Retry-After": str(_RETRY_AFTER_S)} if status in (429, 503) else {}
     if status == Unauthorized.http_status:
         headers["WWW-Authenticate"] = "Bearer"
+    if isinstance(error, BadInput):  # A later `neumann-admin` can then tell whether this node is too old.
+        headers["X-Neumann-Version"] = __version__
     return json_response(body, status=status, headers=headers)

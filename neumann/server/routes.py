@@ -85,6 +85,7 @@ class Route:
         statuses: The statuses of a successful response.
         streams: The content of a streamed response that the route may send instead.
         items_max: Returns how many JSON items a body may have (see `values.parse`).
+        raw_type: A second content type for the body, or "". The handler reads such a body itself.
     """
 
     method: str
@@ -98,6 +99,7 @@ class Route:
     statuses: Sequence[int]
     streams: Content | None
     items_max: Callable[[LimitsConfig], int | None]
+    raw_type: str
 
     @property
     def text(self) -> str:
@@ -154,7 +156,7 @@ class Route:
         if isinstance(self.body, Input):
             value = values.parse(await request.read(), self.items_max(limits), _VALUE_REMEDY)
             inputs[self.body.name] = self.body.check(value)
-        elif self.body:
+        elif self.body and not (self.raw_type and request.header("Content-Type") == self.raw_type):
             inputs |= _parse_body(await request.read(), self.body, self.items_max(limits))
         inputs |= from_query
         return inputs
@@ -206,10 +208,11 @@ def route(
     statuses: Sequence[int] = (200,),
     streams: Content | None = None,
     items_max: Callable[[LimitsConfig], int | None] = lambda limits: _ITEMS_MAX,
+    raw_type: str = "",
 ) -> Callable[[_Handler], Route]:
     """Return a decorator that turns a handler into a `Route`. A GET route also serves HEAD."""
     return lambda handler: Route(
-        method, path, role, handler, query, body, headers, returns, statuses, streams, items_max
+        method, path, role, handler, query, body, headers, returns, statuses, streams, items_max, raw_type
     )
 
 

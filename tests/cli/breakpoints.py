@@ -10,10 +10,10 @@ import {module}
 
 original, calls = {method}, itertools.count(1)
 
-def wait_then_call(*arguments):
+def wait_then_call(*arguments, **options):
     if next(calls) >= {call}:
         os.read(0, 1)
-    return original(*arguments)
+    return original(*arguments, **options)
 
 {method} = wait_then_call
 main()

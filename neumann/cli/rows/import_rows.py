@@ -79,12 +79,15 @@ def import_(
     with (
         closing(notices),
         nullcontext(sys.stdin.buffer) if path == "-" else open(settings.absolute(path), "rb") as file,
-        output.progress("importing", quiet=call.quiet, in_bytes=True) as advance,
+        closing(importer),
     ):
         try:
-            counts = importer.run(
-                file, Reading(key=key[0] if key else "", **reading_options), advance or no_progress
-            )
+            with output.progress("reading", quiet=call.quiet, in_bytes=True) as advance:
+                importer.read(
+                    file, Reading(key=key[0] if key else "", **reading_options), advance or no_progress
+                )
+            with output.progress("writing", quiet=call.quiet) as advance:
+                counts = importer.write(advance or no_progress)
         except (NeumannError, KeyboardInterrupt) as error:
             # Running it again does not help if the file was rejected before any row was written.
             if importer.counts.written or not isinstance(error, BadInput):

@@ -3,6 +3,7 @@
 export_rows.py      writes rows as JSON Lines or CSV
 export_sources.py   where exported rows come from, and their remaining time to live
 import_rows.py      writes records in batches, with counts and warnings
+import_spool.py     keeps the packed rows until the file is checked, and finds duplicates
 import_reader.py    decodes a file into records; import_csv.py does so for CSV
 import_records.py   what both readers share
 csv_header.py       finds the header and the delimiter of a CSV file
