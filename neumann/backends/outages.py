@@ -1,4 +1,4 @@
-"""Lets a restore, a copy or another command outlast a short outage of an object store, such as its restart.
+"""Tells an outage of a repository from other failures, and lets a long job outlast one of an object store.
 
 botocore's own retries may end within half a second. That suits a node, which repeats its work anyway and must
 report a failure soon. It also suits a store that has never answered, whose address is probably wrong.
@@ -6,6 +6,7 @@ report a failure soon. It also suits a store that has never answered, whose addr
 
 from __future__ import annotations
 
+import errno
 import threading
 import time
 from collections.abc import Callable
@@ -14,7 +15,8 @@ from typing import TypeVar
 
 from neumann.backends.activity import note_retry
 from neumann.env.loggers import get_logger
-from neumann.errors import Unavailable
+from neumann.error_flags import OUTAGE
+from neumann.errors import NeumannError, Unavailable
 
 OUTAGE_S = 60.0
 _FIRST_PAUSE_S, _PAUSE_S_MAX = 0.25, 4.0
@@ -22,8 +24,37 @@ _LOG_INTERVAL_S = 10.0
 _log = get_logger("neumann.s3")
 T = TypeVar("T")
 
+_OUTAGE_ERRNOS = frozenset(
+    {
+        errno.EIO,
+        errno.ESTALE,
+        errno.ETIMEDOUT,
+        errno.ENOTCONN,
+        errno.ECONNABORTED,
+        errno.ECONNREFUSED,
+        errno.ECONNRESET,
+        errno.EHOSTDOWN,
+        errno.EHOSTUNREACH,
+        errno.ENETDOWN,
+        errno.ENETUNREACH,
+    }
+)
+"""How a network file system reports that its server is away."""
+
 abandoned: ContextVar[threading.Event] = ContextVar("abandoned")
 """In a worker thread, the event that ends its retries because its result is no longer wanted."""
+
+
+def is_outage(error: BaseException | None) -> bool:
+    """Return whether this error, or the one that it was raised from, may end without an operator.
+
+    A wrong key, denied access and a missing or full repository are no outages.
+    """
+    if isinstance(error, OSError):
+        return error.errno in _OUTAGE_ERRNOS
+    if isinstance(error, NeumannError):
+        return bool(error.detail.get(OUTAGE)) or is_outage(error.__cause__)
+    return False
 
 
 class Transient(Unavailable):
@@ -55,7 +86,7 @@ class Retries:
                 if remaining_s <= 0:  # the queued requests must not each wait as long again
                     self._responsive_stores.discard(store)
                 if store not in self._responsive_stores or not self._pause(error, pause_s, remaining_s):
-                    raise Unavailable(error.message, remedy=error.remedy) from None
+                    raise Unavailable(error.message, remedy=error.remedy, detail={OUTAGE: True}) from None
                 pause_s = min(2 * pause_s, _PAUSE_S_MAX)
             else:
                 self._responsive_stores.add(store)

@@ -23,6 +23,7 @@ from typing import IO, TypeVar
 from neumann.backends.activity import note_received
 from neumann.backends.per_process import PerProcess
 from neumann.backends.sftp import SERVERS, Sftp
+from neumann.error_flags import OUTAGE
 from neumann.errors import Corrupt, NeumannError, Unavailable
 
 COMMAND_VARIABLE = "NEUMANN_SSH"
@@ -57,6 +58,8 @@ NOT_RUN = 126
 """The lowest exit status of a program that did not start or was killed."""
 _SSH_FAILED = 255
 """The exit status with which ssh reports an error of its own."""
+_LOGIN_REFUSALS = ("Permission denied", "Host key verification failed", "Too many authentication failures")
+"""What ssh prints if the host is up, but the login fails. Its exit code is the same as in an outage."""
 
 T = TypeVar("T")
 
@@ -265,6 +268,7 @@ class Connections:
         return Unavailable(
             f"{self._host} could not be asked over ssh: {stderr or 'the connection was lost'}",
             remedy=f"does `ssh {self._host} true` work without a password, as this user?",
+            detail={OUTAGE: not any(refusal in stderr for refusal in _LOGIN_REFUSALS)},
         )
 
 

@@ -1,6 +1,6 @@
 """How long `open` and `close` wait for a slow repository, in virtual time.
 
-`open` compares an existing directory with the repository, and gives up on a silent one after COMPARE_S,
+`open` compares an existing directory with the repository, and gives up on a silent one after `wait_s`,
 or after GLANCE_S without `restore_if_missing`.
 `close` has SHUTDOWN_S for its upload and for unfinished backup work.
 
@@ -14,8 +14,7 @@ from random import Random
 import pytest
 
 from neumann.errors import Unavailable
-from neumann.node.lifecycle.leftover import COMPARE_S
-from neumann.node.lifecycle.start_check import GLANCE_S
+from neumann.node.lifecycle.admission import GLANCE_S
 from neumann.node.protection.rivals import Rivals
 from neumann.node.replica.archive.archiving import SHUTDOWN_S
 from tests.campaigns.instances.blocking import pause
@@ -24,6 +23,9 @@ from tests.campaigns.instances.world import World
 from tests.sim.loop import SimLoop
 
 pytestmark = pytest.mark.integration
+
+WAIT_S = 30.0
+"""The default of `open`."""
 
 
 def after_runs_on_two_machines(script):
@@ -53,7 +55,7 @@ def after_runs_on_two_machines(script):
 def test_a_slow_link_does_not_revive_an_outdated_directory():
     async def script(world, outdated, current, empty):
         instance = world.start(outdated)
-        instance.link.read_s = COMPARE_S - 1
+        instance.link.read_s = 14
         assert await instance.open() is None
         assert await instance.keys(ROWS) == world.checker.promised  # the writes of both runs
 
@@ -63,7 +65,7 @@ def test_a_slow_link_does_not_revive_an_outdated_directory():
 def test_a_slow_link_does_not_refuse_a_current_directory():
     async def script(world, outdated, current, empty):
         instance = world.start(current)
-        instance.link.read_s = COMPARE_S - 1
+        instance.link.read_s = 14
         assert await instance.open() is None
         assert instance.overridden is None
 
@@ -76,7 +78,7 @@ def test_a_silent_repository_refuses_the_start_but_not_one_without_restore_if_mi
     async def script(world, outdated, current, empty):
         instance = world.start(outdated)
         instance.link.read_s = 1000.0
-        assert await asyncio.wait_for(instance.open(), COMPARE_S + GLANCE_S + 2) is None
+        assert await asyncio.wait_for(instance.open(), WAIT_S + GLANCE_S + 2) is None
         assert type(instance.overridden) is Unavailable
 
     after_runs_on_two_machines(script)

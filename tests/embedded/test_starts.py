@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from neumann.embedded import lifecycle
+from neumann.node.lifecycle import admission
 from tests.campaigns.instances.bucket import ROWS
 from tests.campaigns.instances.instance import Instance
 from tests.campaigns.instances.world import World
@@ -21,7 +21,7 @@ pytestmark = pytest.mark.integration
 def test_an_empty_directory_is_restored_before_its_node_starts(backups_appear_late, node_starts, monkeypatch):
     started = []
     running = Instance.running
-    check_repository = lifecycle.check_repository
+    check_repository = admission.check_repository
 
     def count_start(instance, config, writer):
         started.append(instance)
@@ -42,7 +42,7 @@ def test_an_empty_directory_is_restored_before_its_node_starts(backups_appear_la
         # The next run starts on an empty machine.
         monkeypatch.setattr(Instance, "running", count_start)
         if backups_appear_late:
-            monkeypatch.setattr(lifecycle, "check_repository", miss_backups_at_first)
+            monkeypatch.setattr(admission, "check_repository", miss_backups_at_first)
         second = world.start(world.machines[1])
         assert await world.open(second)
 

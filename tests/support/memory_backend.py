@@ -31,6 +31,7 @@ from neumann.backends.base import (
     taken,
 )
 from neumann.env.interfaces import ReadableFile
+from neumann.error_flags import OUTAGE
 from neumann.errors import AccessDenied, NotFound, Unavailable
 from neumann.format.checksum import crc32c
 
@@ -141,7 +142,8 @@ class Storage:
             if fault == "lost response":
                 with contextlib.suppress(OSError):
                     effect()
-            raise Unavailable(f"{operation} {key}: injected fault: {fault}", remedy="try again")
+            text = f"{operation} {key}: injected fault: {fault}"
+            raise Unavailable(text, remedy="try again", detail={OUTAGE: True})
 
     def _next_fault(self, operation: Operation, key: str) -> Fault | None:
         """Use up the first planned fault that matches, or else draw a random one. None means no fault."""

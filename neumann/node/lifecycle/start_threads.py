@@ -1,0 +1,109 @@
+"""Runs the blocking work of a start (admission.py) in threads, before there is a node that has any."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Protocol, TypeVar
+
+from neumann.env.interfaces import Env, IoThread
+from neumann.env.io_thread import RealIoThread
+from neumann.env.place import Place, place_of
+from neumann.node.lifecycle import leftover
+from neumann.runtime import file_env
+
+_T = TypeVar("_T")
+
+_DEADLINE_POLL_S = 0.25
+_REPEAT_S = 5.0
+_ATTEMPTS_MAX = 8
+
+
+class Deadline(leftover.Deadline):
+    """The time at which a start stops waiting for a silent repository."""
+
+    @property
+    def silent_s(self) -> float:
+        return 0.0 if self._is_paused else (self._clock.monotonic_ns() - self._received_ns) / 1e9
+
+
+class Files(Protocol):
+    """How a start works on files before its node runs."""
+
+    def file_env(self) -> Env:
+        """Return a new Env for work on files, with its own connections to the repository."""
+
+    def io_thread(self, name: str) -> IoThread:
+        """Return a new thread for such work."""
+
+    def place(self, data_dir: str) -> Place:
+        """Return where this existing data directory is."""
+
+
+class RealFiles:
+    """Implements `Files` with the real disk and real threads."""
+
+    def file_env(self) -> Env:
+        return file_env()
+
+    def io_thread(self, name: str) -> IoThread:
+        return RealIoThread(name)
+
+    def place(self, data_dir: str) -> Place:
+        return place_of(data_dir)
+
+
+async def unless_silent(files: Files, read: Callable[[Env, Deadline], _T], deadline: Deadline) -> _T:
+    """Run work that reads the repository, and raise TimeoutError if that is silent until the deadline.
+
+    A request that an outage has swallowed may never end. So work that is silent starts again beside its first
+    attempt, and the first outcome counts. Each attempt reports its progress to a deadline of its own.
+    """
+    attempts: dict[asyncio.Future[_T], Deadline] = {}
+
+    def begin(own: Deadline) -> None:
+        attempts[asyncio.ensure_future(in_thread(files, lambda env: read(env, own)))] = own
+
+    begin(deadline)
+    try:
+        while True:  # Poll, because the threads of the work can move the deadlines.
+            await asyncio.wait(attempts, timeout=_DEADLINE_POLL_S, return_when=asyncio.FIRST_COMPLETED)
+            for attempt in attempts:
+                if attempt.done():
+                    return attempt.result()
+
+            if min(own.silent_s for own in attempts.values()) < _REPEAT_S:
+                continue
+            if deadline.has_passed:
+                raise TimeoutError(f"no response for {deadline.limit_s:.0f} s")
+            if len(attempts) < _ATTEMPTS_MAX and deadline.silent_s + _REPEAT_S < deadline.limit_s:
+                begin(Deadline(files.file_env().clock, deadline.limit_s))
+    finally:
+        for attempt in attempts:
+            if not attempt.cancel():
+                attempt.exception()  # asyncio would log an error that nobody has retrieved.
+
+
+async def in_thread(files: Files, work: Callable[[Env], _T]) -> _T:
+    """Run blocking work on files in a thread, with a new Env.
+
+    Each call has its own thread, because that of a cancelled call may still be blocked.
+    """
+    thread = files.io_thread("leftover")
+    try:
+        result: _T = await thread.run(partial(work, files.file_env()))
+    except Exception:  # The work has ended, which it has not after a cancellation.
+        thread.close()
+        raise
+    thread.close()
+    return result
+
+
+async def unless_stopped(stop: asyncio.Event, work: Awaitable[_T]) -> _T | None:
+    """Return the result of `work`. If `stop` is set first, cancel the work and return None."""
+    working = asyncio.ensure_future(work)
+    stopping = asyncio.ensure_future(stop.wait())
+    await asyncio.wait([working, stopping], return_when=asyncio.FIRST_COMPLETED)
+    stopping.cancel()
+    return None if working.cancel() else working.result()
