@@ -37,6 +37,7 @@ class Origin:
         named: The origins of its fields or entries.
         items: The origins of its items, if it is a list.
         has_unknown: Whether it has an unknown field at any depth.
+        has_unknown_value: Whether one of those is not None. A field that nobody has set is worth no refusal.
     """
 
     part: Any
@@ -46,6 +47,7 @@ class Origin:
     named: dict[Any, Origin] = field(default_factory=dict)
     items: list[Origin] = field(default_factory=list)
     has_unknown: bool = False
+    has_unknown_value: bool = False
 
     def walk(self) -> Iterator[Origin]:
         """Yield this origin, and all that it contains."""
@@ -64,7 +66,7 @@ class Carried(NamedTuple):
 
 
 class UnmatchedItem(Exception):
-    """An item with unknown fields has left its list, and a new item may be a changed copy of it."""
+    """An item with an unknown value has left its list, and a new item may be a changed copy of it."""
 
 
 # --- tracing a value that was read ----------------------------------------------------------------
@@ -128,6 +130,8 @@ def _trace(part: Any, dumped: Any, stored: Any) -> Origin:
 
     inner_origins = (*origin.named.values(), *origin.items)
     origin.has_unknown = bool(origin.unknown) or any(inner.has_unknown for inner in inner_origins)
+    has_own_value = any(item is not None for item in origin.unknown.values())
+    origin.has_unknown_value = has_own_value or any(inner.has_unknown_value for inner in inner_origins)
     return origin
 
 
@@ -246,10 +250,10 @@ class _Matching:
                 self.visit(inner, plain[name], self._origin_of(inner, origin and origin.named.get(name)))
 
     def check_departed_items(self) -> None:
-        """Raise UnmatchedItem if an item with unknown fields is gone, and a new part may be its copy."""
+        """Raise UnmatchedItem if an item with an unknown value is gone, and a new part may be its copy."""
         for origin, has_new_item in self._lists:
             for item in origin.items:
-                has_departed = item.has_unknown and item not in self._matched
+                has_departed = item.has_unknown_value and item not in self._matched
                 # A copy may also have moved to another list or field.
                 if has_departed and (has_new_item or _class_of(_content(item.part)) in self._new_classes):
                     raise UnmatchedItem
@@ -281,7 +285,8 @@ class _Matching:
 
         # If only some of several equal items remain, their unknown fields must not tell them apart.
         for kept, equal in replaced:
-            if any(gone.stored != kept.stored and (gone.has_unknown or kept.has_unknown) for gone in equal):
+            different = [gone for gone in equal if gone.stored != kept.stored]
+            if any(gone.has_unknown_value or kept.has_unknown_value for gone in different):
                 raise UnmatchedItem
 
         if origin is not None:

@@ -156,6 +156,18 @@ def test_an_item_without_unknown_fields_can_be_replaced(models):
     assert result["lines"] == [{"sku": "oil", "count": 2}, TEA]
 
 
+def test_an_unknown_field_that_is_none_is_kept_if_possible_and_refuses_nothing(models):
+    order, line = models
+    unset = TEA | {"note": None}
+
+    def change(value):
+        value.lines = [line(sku="tea"), line(sku="tea", count=2)]
+
+    result = updated(order, {"lines": [unset, {"sku": "tea", "count": 1}, unset]}, change)
+
+    assert result["lines"] == [unset, {"sku": "tea", "count": 2}]
+
+
 def test_a_copy_of_one_of_two_equal_items_is_refused(models):
     order, line = models
 
