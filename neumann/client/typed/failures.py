@@ -16,7 +16,7 @@ _SAFE_MESSAGE = re.compile(
 _PATH_SUFFIX = re.compile(r" - at (?:`key` in )?`\$\.?([\w.\[\]]*)`$")
 
 
-def describe(model: type, error: BaseException) -> str:
+def describe(model: type, error: Any) -> str:
     """Return the reason for an error in converting `model`, in words that are safe to show."""
     import msgspec
 
@@ -26,7 +26,7 @@ def describe(model: type, error: BaseException) -> str:
         return "a number is too large; store an integer beyond 64 bits as a Decimal or as text"
     if isinstance(error, msgspec.ValidationError):
         return _describe_msgspec(model, error)
-    if type(error).__module__.startswith("pydantic_core") and hasattr(error, "errors"):
+    if _is_from_pydantic(error):
         names = {name for cls in schema.models_in(model) for name in schema.fields(cls)}
         return "; ".join(_describe_pydantic(model, names, problem) for problem in error.errors()[:10])
 
@@ -40,6 +40,18 @@ def describe(model: type, error: BaseException) -> str:
     if isinstance(error, NameError) or (is_ours and isinstance(error, TypeError)):
         return str(error)  # these are about types
     return f"{frame.f_code.co_qualname} raised {name} ({frame.f_code.co_filename}, line {line})"
+
+
+def missing_excluded_field(model: type, error: Any) -> str | None:
+    """Return the name of a required field with `exclude=True`, if the error is that a row lacks one."""
+    for problem in error.errors() if _is_from_pydantic(error) else ():
+        if problem["type"] == "missing" and (name := schema.excluded_field_on(model, problem["loc"])):
+            return name
+    return None
+
+
+def _is_from_pydantic(error: BaseException) -> bool:
+    return type(error).__module__.startswith("pydantic_core") and hasattr(error, "errors")
 
 
 def _describe_msgspec(model: type, error: Exception) -> str:

@@ -42,6 +42,10 @@ _KEEP_TYPE = (
     "convert the value or declare its type; in a union, give each model a Literal field that tells them apart"
 )
 _KEEP_VALUE = "assign a value that the model's validators and serializers leave unchanged"
+_STORE_OR_MAKE_PRIVATE = (
+    "to store it, remove exclude=True, and hide it with a response model or model_dump(exclude=...); "
+    "if it must not be stored, make it a PrivateAttr"
+)
 _DEFINE_ONCE = (
     "define the class in an imported module, because a notebook or Streamlit defines it again at each run"
 )
@@ -104,10 +108,14 @@ class Codec(Generic[M]):
             difference = compare.difference(value, stored_values.read(self.model, unpack_value(packed)))
         except Exception as error:
             cause = failures.describe(self.model, error)
+            excluded = failures.missing_excluded_field(self.model, error)
         else:
             if difference:
                 raise self._round_trip_error(key, difference)
             return unpack_value(packed)
+
+        if excluded:
+            raise self._excluded_field_error(key, excluded)
         raise self._mismatch("the value for", key, cause)
 
     def decode(self, key: str, plain: Any) -> M:
@@ -137,6 +145,9 @@ class Codec(Generic[M]):
     def _round_trip_error(self, key: str, difference: compare.Difference) -> ModelMismatch:
         """Build the error for a value that would be read back changed."""
         path, put, read = difference
+        if excluded := schema.excluded_field_on(self.model, path.replace("[...]", "").split(".")):
+            return self._excluded_field_error(key, excluded)
+
         subject = f"its field {path}" if path else "it"
         if put is read:
             cause = f"{subject} would be read back with another value"
@@ -147,6 +158,10 @@ class Codec(Generic[M]):
         cause = f"{subject} has the type {put.__name__}, but would be read back as {read.__name__}"
         remedy = _KEEP_TYPE if path else f"use db.{self._kind}({self.table!r}, {put.__name__})"
         return self._mismatch("the value for", key, cause, remedy)
+
+    def _excluded_field_error(self, key: str, name: str) -> ModelMismatch:
+        cause = f"the field {name} has exclude=True, so its value would be lost"
+        return self._mismatch("the value for", key, cause, _STORE_OR_MAKE_PRIVATE)
 
     def _mismatch(self, what: str, key: str, cause: str, remedy: str = "") -> ModelMismatch:
         """Build a ModelMismatch, which the caller must raise outside of any `except` block.

@@ -297,7 +297,7 @@ class Session(BaseModel, extra="allow", use_enum_values=True):
         pytest.param(Any, {UUID(int=1): (NOON, Box(1), {Color.RED})}, id="objects in Any"),
         pytest.param(dict, {"at": NOON}, id="datetime in a plain dict"),
         pytest.param(Box[int], Box(1), id="generic without equality"),
-        pytest.param(Session, Session(cache=5, at=NOON), id="excluded, extra and private fields"),
+        pytest.param(Session, Session(at=NOON), id="unset excluded, extra and private fields"),
     ],
 )
 def test_harmless_differences_are_accepted(library, kind, value):

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import date
+from typing import Any
 
 import pydantic
 import pytest
@@ -167,3 +168,61 @@ def test_the_models_of_sqlmodel():
         assert round_trip(instance).model_dump() == instance.model_dump()
 
     assert round_trip(Aliased(seatCount=25)).seat_count == 25
+
+
+class User(pydantic.BaseModel):
+    name: str = "ann"
+    password_hash: str | None = pydantic.Field(None, exclude=True)
+    scratch: Any = pydantic.Field(default_factory=dict, exclude=True)
+
+
+class RequiredHash(pydantic.BaseModel):
+    password_hash: str = pydantic.Field(exclude=True)
+
+
+class Team(pydantic.BaseModel):
+    users: list[User] = []
+    admins: dict[str, RequiredHash] = {}
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        pytest.param(User(password_hash="secret"), id="with a default"),
+        pytest.param(User(scratch={"token": "secret"}), id="changed inside"),
+        pytest.param(User(scratch=pydantic.SecretStr("secret")), id="untyped"),
+        pytest.param(RequiredHash(password_hash="secret"), id="required"),
+        pytest.param(Team(users=[User(password_hash="secret")]), id="nested"),
+        pytest.param(Team(admins={"ann": RequiredHash(password_hash="secret")}), id="nested and required"),
+    ],
+)
+def test_a_value_in_an_excluded_field_is_refused(value):
+    """Bug: a put dropped it in silence."""
+    with pytest.raises(ModelMismatch, match=r"exclude=True.*PrivateAttr") as refused:
+        round_trip(value)
+
+    assert "secret" not in str(refused.value)
+
+
+def test_an_update_does_not_erase_the_stored_value_of_an_excluded_field():
+    update = TableCodec("t", User, None, Warnings()).updater("k", lambda user: user)
+
+    with pytest.raises(ModelMismatch):
+        update({"name": "ann", "password_hash": "secret"})
+    assert update({"name": "ann"}) == {"name": "ann"}
+
+
+def test_an_excluded_field_that_a_hook_fills_is_accepted():
+    class Line(pydantic.BaseModel):
+        sku: str
+        position: int = pydantic.Field(0, exclude=True)
+
+    class Order(pydantic.BaseModel):
+        lines: list[Line]
+
+        def model_post_init(self, context):
+            for position, line in enumerate(self.lines, 1):
+                line.position = position
+
+    assert round_trip(Order(lines=[Line(sku="tea")])).lines[0].position == 1
+    assert decode(Order, {"lines": [{"sku": "tea", "note": "unknown"}]}).lines[0].position == 1
