@@ -105,6 +105,47 @@ async def test_headers_and_bodies_have_a_time_limit(
         assert b"the body did not arrive within" in await reader.readuntil(b"done")
 
 
+async def test_large_bodies_share_one_budget(
+    node_config: Config, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: each body had a limit, but a hundred slow uploads took twice the memory of the node."""
+    size = 2 * request.SMALL_BODY_BYTES_MAX
+    monkeypatch.setattr(request, "BODIES_BYTES_MAX", size)
+    head = b"PUT /kv/t/k HTTP/1.1\r\nHost: n\r\nContent-Length: %d\r\n\r\n" % size
+    whole = head + b"1".rjust(size)
+
+    async def status_line(sent: bytes) -> bytes:
+        reader, _ = await connect(client.url, sent)
+        return await reader.readline()
+
+    async def stall_an_upload() -> _Stream:
+        """Send all but the last byte of a body, and wait until the node counts it."""
+        while True:
+            reader, writer = await connect(client.url, whole[:-1])
+            await client.request("GET", "/health")
+            if b" 429 " in await status_line(whole):
+                return reader, writer
+            writer.close()  # The other upload has overtaken it.
+
+    async with serving(node_config) as client, asyncio.timeout(60):
+        # A body that is only announced takes nothing.
+        await connect(client.url, head)
+        assert b" 200 " in await status_line(whole)
+
+        # One that has arrived takes the whole budget, but small requests still pass.
+        reader, writer = await stall_an_upload()
+        assert b" 200 " in await status_line(PUT_WITHOUT_ITS_BODY.replace(b"Expect", b"X") + b"123")
+        assert (await client.request("GET", "/health")).status == 200
+
+        # The budget is free again when the upload ends, and also when its client leaves.
+        writer.write(whole[-1:])
+        assert b" 200 " in await reader.readline()
+        _, writer = await stall_an_upload()
+        writer.close()
+        while b" 200 " not in await status_line(whole):
+            await asyncio.sleep(0.01)
+
+
 async def test_a_client_that_leaves_during_its_body_is_not_a_server_error(
     node_config: Config, connect: Connect
 ) -> None:
