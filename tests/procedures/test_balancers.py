@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import json
 import signal
+import threading
 import time
 from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
@@ -17,6 +19,8 @@ import pytest
 from tests.campaigns.http import guide
 from tests.support import programs
 from tests.support.cluster import BIN, ONE_LEADER, Cluster, must, run
+from tests.support.nginx import nginx
+from tests.support.ports import free_ports
 
 pytestmark = pytest.mark.integration
 each_balancer = pytest.mark.parametrize("balancer", guide.BALANCERS)
@@ -114,3 +118,40 @@ def test_haproxy_drops_a_hung_follower_until_it_returns(cluster: Cluster) -> Non
             hung.process.send(signal.SIGCONT)
 
         wait_until_served_by(cluster, address, {"n1", "n2", "n3"})
+
+
+@pytest.mark.parametrize(
+    ("method", "status", "copies"),
+    [("GET", 200, 2), ("HEAD", 200, 2), ("PUT", 502, 1), ("DELETE", 502, 1), ("POST", 502, 1)],
+)
+def test_nginx_resends_only_a_read(tmp_path: Path, method: str, status: int, copies: int) -> None:
+    """Bug: it sent a PUT or a DELETE to the next node, although the first may have applied it."""
+    programs.require("curl", "nginx")
+    received = []
+
+    class FailsOnce(BaseHTTPRequestHandler):
+        """Stands for all three nodes. It closes the first connection without a response, as in a crash."""
+
+        def respond(self) -> None:
+            received.append(self.command)
+            if len(received) > 1:
+                self.send_response(200)
+                self.end_headers()
+
+        do_GET = do_HEAD = do_PUT = do_DELETE = do_POST = respond
+
+    proxy_port, node_port = free_ports(2)
+    proxy = f"127.0.0.1:{proxy_port}"
+    configuration = guide.nginx_configuration(proxy, [f"127.0.0.1:{node_port}"] * 3)
+    option = "--head" if method == "HEAD" else f"-X{method}"
+    with HTTPServer(("127.0.0.1", node_port), FailsOnce) as nodes, nginx(tmp_path, configuration):
+        threading.Thread(target=nodes.serve_forever, args=(0.01,)).start()
+        try:
+            printed = must(
+                ["curl", "-s", "-o", "/dev/null", "-w", "%{http_code}", option, f"http://{proxy}/kv/t/k"]
+            )
+        finally:
+            nodes.shutdown()
+
+    assert int(printed) == status
+    assert received == [method] * copies

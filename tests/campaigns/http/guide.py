@@ -41,8 +41,17 @@ def _configuration(section: str, language: str, cluster: Cluster, port: int, ca_
     if cluster.access:
         return printed(section, language, replaced | {_CA_FILE: ca_file or cluster.access["ca_file"]})
 
-    without_ssl_lines = re.sub(r".*ssl.*\n", "", printed(section, language, replaced))
-    return without_ssl_lines.replace("https:", "http:")
+    return _without_tls(printed(section, language, replaced))
+
+
+def _without_tls(configuration: str) -> str:
+    return re.sub(r".*ssl.*\n", "", configuration).replace("https:", "http:")
+
+
+def nginx_configuration(proxy: str, nodes: list[str]) -> str:
+    """Return the configuration of nginx at the address `proxy`, for three nodes without TLS."""
+    replaced = dict(zip(_NODES, nodes, strict=True)) | {_PROXY: proxy}
+    return _without_tls(printed("Behind nginx", "nginx", replaced))
 
 
 @contextmanager
