@@ -27,6 +27,7 @@ from neumann.node.node import Node
 from neumann.node.replica.responses import ReadSink, Version
 
 _LARGE_READS = (
+    "get_many",
     "scan",
     "find",
     "view.get",

@@ -14,6 +14,7 @@ import pytest
 
 from neumann.config import split_address
 from neumann.format import command, rpc
+from neumann.format.command import row_key
 from neumann.format.find import make_query
 from neumann.node.replica.responses import FutureSink
 from neumann.server import flow_control
@@ -33,6 +34,7 @@ GET = ("get", ("t", "a", False))
 READS = {
     "get": GET,
     "stale get": ("get", ("t", "a", True)),
+    "get_many": ("get_many", ([row_key("t", "a")], False)),
     "scan": ("scan", ("t", "", "", "a", 1, False, False)),
     "find": ("find", (make_query("t", {}, order_by="n"), 1, False, None, 30)),
     "query": ("query", ("select zeroblob(1000000)", (), False, None)),

@@ -18,7 +18,7 @@ calls `adopt` once checkpoint.py has written that snapshot.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from itertools import accumulate
 from typing import NamedTuple, NoReturn
 
@@ -231,6 +231,11 @@ class LsmTree:
         microseconds for 10,000 rows.
         """
         return self._view(self.active.rows.copy())
+
+    def view_of(self, rows: Iterable[str]) -> View:
+        """Return a `view` in which only these rows may be read. It copies no other row of the memtable."""
+        written = self.active.rows
+        return self._view({row: written[row] for row in rows if row in written})
 
     def peek_scan(
         self, start: str, stop: str, limit: int, reverse: bool, bytes_enough: int

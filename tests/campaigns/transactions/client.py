@@ -57,7 +57,7 @@ class SimClient(Client):
             watch(self._send_late(address, method, params))
             raise OutcomeUnknown("the connection was lost before the response arrived")
 
-        is_stale_get = method == "get" and params[2]
+        is_stale_get = method in ("get", "get_many") and params[-1]
         if is_stale_get:
             self.world.counts["stale gets"] += 1
             if not self.world.is_calm and self.random.random() < _MOVED_SHARE:
@@ -84,13 +84,14 @@ class _Link:
 
     def __init__(self, client: SimClient, address: str, hello: dict[str, Any]) -> None:
         self.transport: object = self
+        self.version = hello["version"]
         self.leader = hello["leader"]
         self.leads = hello["leader"] == hello["node_id"]
         self._client = client
-        self._address = address
+        self.address = address
 
     def call(self, method: str, params: Sequence[object]) -> asyncio.Future[Any]:
-        return asyncio.create_task(self._client.send(self._address, method, params))
+        return asyncio.create_task(self._client.send(self.address, method, params))
 
     def close(self) -> None:
         self.transport = None

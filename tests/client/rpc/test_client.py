@@ -50,6 +50,7 @@ HELLO = {
     "timeline": "1-00",
     "node_id": "n1",
     "leader": "n1",
+    "version": neumann.__version__,
     "members": {"n1": "127.0.0.1:1"},
     "limits": {"query_timeout_s": 1.0},
 }
@@ -476,37 +477,18 @@ async def test_many_calls_at_once_take_turns() -> None:
 
 
 @pytest.mark.parametrize("is_silent", [False, True], ids=["refused", "unanswered"])
-async def test_get_many_repeats_only_the_gets_without_a_response(
+async def test_get_many_keeps_the_rows_that_have_arrived_before_a_failure(
     is_silent: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport, "ATTEMPT_S", 0.2)
     failure = asyncio.get_running_loop().create_future() if is_silent else Unavailable("no leader")
     first, third = ((command.pack_value(value), 1, 1) for value in ("first", "third"))
-    responses = iter([first, None, failure, third])
+    responses = iter([[first, None], failure, [third]])
 
     async with server(lambda _: next(responses)) as address, neumann.connect(address) as db:
         rows = await db.get_many("t", ["a", "b", "c"])
 
     assert [row and row.value for row in rows] == ["first", None, "third"]
-
-
-@pytest.mark.integration
-async def test_each_row_of_get_many_counts_toward_the_requests_in_flight() -> None:
-    running_gets = peak_gets = 0
-
-    async def get() -> None:
-        nonlocal running_gets, peak_gets
-        running_gets += 1
-        peak_gets = max(peak_gets, running_gets)
-        await asyncio.sleep(0.01)
-        running_gets -= 1
-
-    keys = [str(number) for number in range(contact._REQUESTS_MAX)]
-    async with server(lambda _: asyncio.ensure_future(get())) as address, neumann.connect(address) as db:
-        results = await asyncio.gather(*(db.get_many("t", keys) for _ in range(4)))
-
-    assert results == [[None] * len(keys)] * 4
-    assert 1 < peak_gets <= contact._REQUESTS_MAX
 
 
 async def test_no_call_ignores_its_time() -> None:
