@@ -166,13 +166,13 @@ def test_a_backup_that_finishes_during_a_listing_is_no_problem(months, monkeypat
     path = months.path / "snapshots" / newest / late
     unwritten = path.rename(months.root / "unwritten")
 
-    def list_and_finish():
-        backups = months.repository().backups()
+    def list_and_finish(records):
+        backups = months.repository().backups_with(records)
         unwritten.rename(path)
         repository.write_record(BACKUP, newest, {"name": "late"})
         return backups
 
-    monkeypatch.setattr(repository, "backups", list_and_finish)
+    monkeypatch.setattr(repository, "backups_with", list_and_finish)
     assert not listing_of(repository).problems
 
 
