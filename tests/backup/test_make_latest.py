@@ -77,6 +77,21 @@ def test_a_repetition_that_would_roll_nothing_back_is_refused(months, monkeypatc
     assert latest_keys(months) == chosen
 
 
+def test_a_restore_over_a_gap_prints_the_restore_of_what_is_left(months, tmp_path, monkeypatch):
+    """Bug: only `restore_if_missing` printed that command."""
+    *_, before, _ = segment_files(f"{months.path}/wal")
+    before.unlink()
+    restored = tmp_path / "restored"
+
+    words = ["restore", "--repo", months.path, "--until", "latest", "--data-dir", restored, "--node-id", "n1"]
+    refused = run_admin(words, {}, monkeypatch)
+    assert refused.code == ArchiveGap.exit_code
+
+    remedy = shlex.split(refused.err.rpartition("neumann-admin")[2])
+    assert run_admin([*remedy, "--yes"], {}, monkeypatch).code == 0
+    assert run_admin(["tables", "--data-dir", restored], {}, monkeypatch).out
+
+
 @pytest.mark.parametrize("fault", ["part", "header of a part", "segment", "gap"])
 def test_the_remedy_of_a_start_also_helps_the_next_one(months, monkeypatch, fault):
     *_, before, last = segment_files(f"{months.path}/wal")
