@@ -208,6 +208,20 @@ async def test_short_runs_expire_a_row_after_a_clock_was_ahead(tmp_path, clock):
     assert await keys_at(tmp_path, clock, 1900) == []
 
 
+async def test_short_runs_of_a_new_cluster_expire_a_row_with_the_future_date(tmp_path, clock):
+    """The log of the new cluster is no longer ahead of the clock, but the rows that it has taken over are."""
+    await write_after_a_clock_was_ahead(tmp_path / "old", clock, [Put("t", "k", 1, expires_in=100)])
+    repository = neumann.Repository(tmp_path / "repo")
+    repository.create()
+    async with neumann.open(tmp_path / "old") as db:
+        await db.backup(tmp_path / "repo")
+    repository.restore(tmp_path / "new", until="latest", as_new_cluster=True)
+
+    assert await keys_at(tmp_path / "new", clock, 0) == ["k"]
+    assert await keys_at(tmp_path / "new", clock, 60) == ["k"]
+    assert await keys_at(tmp_path / "new", clock, 120) == []
+
+
 @pytest.mark.parametrize("fault", ["torn", "directory"])
 async def test_without_its_clock_readings_a_row_expires_late(tmp_path, clock, fault):
     await write_after_a_clock_was_ahead(tmp_path, clock, [Put("t", "k", 1, expires_in=100)])
