@@ -9,7 +9,7 @@ import asyncio
 
 import pytest
 
-from neumann.backup.verify import ONE_BACKUP, verify
+from neumann.backup.verify import FULL, ONE_BACKUP, verify
 from tests.campaigns.protection.world import DAY_S, Unversioned
 from tests.node.protection.simulated import for_bucket_and_directory, simulated
 
@@ -71,3 +71,46 @@ async def test_the_status_has_the_lost_part_of_the_window(cluster, kind):
     assert damage.backups == 3
     assert round(damage.lost_s / DAY_S) == 2
     assert abs(damage.first_time_ns - oldest.published.time_ns) < 10**9
+
+
+@for_bucket_and_directory
+@pytest.mark.parametrize("fault", ["first", "missing", "corrupt"])
+@simulated
+async def test_a_lost_segment_before_the_newest_backup_is_uploaded_after_the_next(cluster, kind, fault):
+    """Bug: the leader repaired only the log that `latest` needs, although it still had the older file."""
+    storage = await cluster.start(kind, Unversioned)
+    await cluster.segments(3)
+    await cluster.backup_now()
+    await asyncio.sleep(70)
+    env, repository = cluster.world.open_as_operator()
+
+    key = cluster.keys(".wal")[0 if fault == "first" else 2]
+    if fault == "corrupt":
+        storage.corrupt(key, offset=80)
+    else:
+        del storage.objects[key]
+    assert not verify(repository, FULL, env=env).ok
+
+    await cluster.backup_now()
+    await asyncio.sleep(70)  # one probe
+
+    assert verify(repository, FULL, env=env).ok
+
+
+@simulated
+async def test_expired_segments_are_not_uploaded_again(cluster):
+    await cluster.start(keep_full_days=1, keep_snapshot_days=1)
+    await cluster.segments(2)
+    first_key = cluster.keys(".wal")[0]
+
+    for _ in range(5):
+        await cluster.segments(1)
+        cluster.suspend(days=1)
+        await asyncio.sleep(90)
+    assert first_key not in cluster.keys(".wal")
+
+    await cluster.backup_now()
+    await asyncio.sleep(70)
+
+    assert first_key not in cluster.keys(".wal")
+    assert first_key.endswith(cluster.world.leader().node.host.replica.wal.segments()[0].name)
