@@ -2,12 +2,12 @@
 
 take.py       takes a backup; remote.py reaches the cluster, and admission.py checks the repository first
 upload.py     copies a snapshot into a repository; tables.py copies one table file
-verify.py     every check of a repository; integrity.py defines its problems, and loss_advice.py
-              says how to end a known loss
+verify.py     every check of a repository; integrity.py defines its problems, lost_log.py decides
+              which lost log is none, and loss_advice.py says how to end a loss
 damage.py     records corrupt table files, and the backups that share them; repair.py replaces them
 drill.py      restore tests; textfile.py writes their metrics
 listing.py    what a repository contains, and what can be restored from it
-manage.py     pins, unpins and deletes one backup
+manage.py     pins, unpins and deletes one backup, and gives up lost log
 expire.py     deletes what the retention policy does not keep
 copy.py       copies a repository to a second location; copy_selection.py chooses the files,
               copy_log.py transfers the log, copy_retired.py the marker files of retired timelines, and

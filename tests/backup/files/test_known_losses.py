@@ -184,17 +184,6 @@ def test_a_failed_copy_leads_to_the_end_of_a_loss_at_its_source(months, admin, t
     assert admin("backup-copy", target).code == 0
 
 
-def test_lost_log_is_left_to_expire(months, admin):
-    FAULTS["gap"](months)
-    admin("verify")
-
-    ended = admin("verify")
-
-    assert not printed(ended, "backup-delete")
-    [plan] = printed(ended, "expire")
-    assert "--confirm" not in plan
-
-
 def test_the_metrics_of_a_drill_agree_with_its_exit_code(months, admin, tmp_path):
     metrics = tmp_path / "drill.prom"
     FAULTS["gap"](months)
