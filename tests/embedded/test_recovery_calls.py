@@ -52,7 +52,7 @@ def backup_names(repository):
 
 
 def wait_for_refused_upload(db):
-    wait_until(lambda: "--init" in db.status().remedy, "the node has noticed the loss of its repository")
+    wait_until(lambda: "repo-create" in db.status().remedy, "the node has noticed the lost repository")
 
 
 # --- backup ----------------------------------------------------------------------------------------
@@ -116,7 +116,7 @@ def test_a_backup_elsewhere_reports_its_success_and_the_lost_repository(repo):
     [backup] = Repository("usb").list().backups
     assert backup.id in failed.value.message
     assert repo in failed.value.message
-    assert f"backup({repo!r}, init=True)" in failed.value.remedy
+    assert f"Repository({repo!r}).create()" in failed.value.remedy
 
 
 @pytest.mark.usefixtures("stopped")
@@ -149,8 +149,8 @@ def test_wait_protected_and_close_name_the_remedy_for_a_lost_repository(repo):
         db.wait_protected(3)
     with pytest.raises(Unavailable) as closed:
         db.close()
-    assert "init=True" in waited.value.remedy
-    assert "init=True" in closed.value.remedy
+    assert ".create()" in waited.value.remedy
+    assert ".create()" in closed.value.remedy
 
     # The volume returns, and the same failure does not end a wait.
     with neumann.sync.open("data", protect=repo) as db:
@@ -169,7 +169,7 @@ def test_an_exit_without_close_names_the_remedy_too(repo):
 
     errors = [line for line in ended.stderr.splitlines() if "; keep " in line]
     assert errors
-    assert all("init=True" in error for error in errors), errors
+    assert all(".create()" in error for error in errors), errors
 
 
 # --- archive_stop ----------------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import contextlib
 
+from neumann.backends import creation_mark
 from neumann.backends.base import Backend, concurrent_writer
 from neumann.env.files import read_file
 from neumann.env.interfaces import Files
@@ -79,6 +80,7 @@ def record_use(backend: Backend, history: History) -> None:
     """
     listed = backend.list(names.CLAIM)
     if names.CLAIM_USED not in listed:
+        creation_mark.use(backend)
         with contextlib.suppress(FileExistsError):
             backend.create(_USED, b"This repository has had log.\n")
     if names.CLAIM_OWNER not in listed:

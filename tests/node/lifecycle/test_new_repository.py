@@ -9,10 +9,12 @@ from dataclasses import replace
 
 import pytest
 
+from neumann.backends import creation_mark
 from neumann.format import names
 from tests.campaigns.protection.booting import PEERS, boot, is_ready, until
 from tests.campaigns.protection.world import Host, World
 from tests.sim.loop import SimLoop
+from tests.support.memory_backend import MemoryBackend
 
 pytestmark = pytest.mark.integration
 
@@ -101,3 +103,20 @@ def test_a_waiting_node_starts_when_the_repository_is_created():
         await until(lambda: is_ready(n1))
 
     simulate(script, ALONE)
+
+
+def test_a_cluster_continues_in_a_lost_repository_once_that_is_created_again():
+    """Bug: after `repo-create`, the leader still took the directory for an empty mount point."""
+
+    async def script(world, *hosts):
+        world.storage.objects.clear()
+        await boot(hosts)
+        await asyncio.sleep(60)
+        assert not world.storage.objects
+
+        backend = MemoryBackend(storage=world.storage)
+        creation_mark.create(backend)
+        await until(lambda: any(key.endswith(names.MANIFEST) for key in world.storage.objects))
+        assert not creation_mark.is_unused(backend)
+
+    simulate(script, PEERS)

@@ -2,8 +2,8 @@
 
 A *part* is an uploaded piece of the log segment that is still open. The sealed segment (`.wal`) replaces it
 later. A *probe* is the periodic inspection of the repository by the leader. A status request also causes one,
-unless the last is very recent. The remedy with `--init` appears when a directory that was a repository is
-found empty.
+unless the last is very recent. The remedy with `repo-create` appears when a directory that was a repository
+is found empty.
 
 `@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory. `start`
 returns that `storage`, whose `objects` are the files by key. `is_uploaded()` tells whether a restore would
@@ -114,7 +114,7 @@ async def test_after_a_short_first_run_nothing_is_written_to_an_empty_mount_poin
     storage._planned.clear()
     await host.boot()
     await asyncio.sleep(20)
-    assert "--init" in (await cluster.request_status()).remedy
+    assert "repo-create" in (await cluster.request_status()).remedy
     await host.stop()
     assert not storage.objects
 
