@@ -288,18 +288,47 @@ class Invoice:
 @pytest.mark.parametrize(
     "incomparable", ["2020-01-01 10:00:00", "secret", 1_600_000_000], ids=["naive", "text", "number"]
 )
-def test_a_range_reports_the_values_that_it_cannot_compare(db, name, caplog, incomparable):
+def test_a_range_is_refused_until_it_can_compare_all_values(db, name, incomparable):
+    """Bug: it left out such rows, with only a warning."""
     values = [{"due": "2021-01-01T00:00:00Z"}, {"due": None}, {}, {"team": 2, "due": incomparable}]
     db.batch([Put(name, str(number), {"team": 1, **value}) for number, value in enumerate(values)])
-    overdue = {"order_by": "due", "stop": datetime(2022, 1, 1, tzinfo=UTC)}
 
-    for where, warned in (
-        ({"team": 1}, []),  # The incomparable value is in team 2.
-        ({"team": one_of([1, 2])}, ["due"]),
-        (None, ["due"]),  # There is no second warning.
-    ):
-        assert [row.key for row in db.table(name, Invoice).find(where, **overdue)] == ["0"]
-        assert warned_fields(caplog, "due") == warned
+    def overdue(store, where=None):
+        rows = store.table(name, Invoice).find(where, order_by="due", stop=datetime(2022, 1, 1, tzinfo=UTC))
+        return [row.key for row in rows]
+
+    # The incomparable value is in team 2.
+    assert overdue(db, {"team": 1}) == ["0"]
+    for where in ({"team": one_of([1, 2])}, {"team": 2}, None):
+        with pytest.raises(BadInput) as refused:
+            overdue(db, where)
+        assert refused.value.detail == {"table": name, "field": "due"}
+    with pytest.raises(BadInput):
+        db.transact(overdue)
+
+    db.update(name, "3", lambda row: row | {"due": "2020-01-01T10:00:00Z"})
+    assert overdue(db) == ["3", "0"]
+
+
+def test_a_range_omits_nan(db, name):
+    @dataclass
+    class Reading:
+        level: float
+
+    db.batch([Put(name, "known", {"level": 1.5}), Put(name, "unknown", {"level": float("nan")})])
+
+    assert [row.key for row in db.table(name, Reading).find(order_by="level", start=0)] == ["known"]
+
+
+def test_a_loop_over_a_range_can_change_the_type_of_its_rows(db, name, monkeypatch):
+    monkeypatch.setattr("neumann.client.find.PAGE_ROWS", 1)
+    db.batch([Put(name, key, {"team": 1, "due": "2020-01-01T10:00:00"}) for key in "abc"])
+    invoices = db.table(name, Invoice)
+
+    for row in invoices.find(order_by="due", start=datetime.fromisoformat("2020-01-01")):
+        invoices.update(row.key, lambda old: replace(old, due=old.due.replace(tzinfo=UTC)))
+
+    assert [row.value.due.tzinfo for row in invoices.scan()] == [UTC] * 3
 
 
 def test_an_order_in_a_transaction_reports_values_that_it_cannot_compare(db, name, caplog):
