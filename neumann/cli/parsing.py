@@ -9,13 +9,16 @@ import click
 from click.core import ParameterSource
 
 from neumann.cli import option_groups
+from neumann.config.urls import LOCAL_PATH_REMEDY, is_address
 from neumann.errors import BadInput
 
 _NEGATIVE_NUMBER = re.compile(r"-\.?[0-9]")
 _ESCAPE = "\0"
 """A temporary prefix for an argument such as `-5`, which click would otherwise parse as an option."""
 
-_PATH_METAVARS = frozenset({"DIR", "FILE", "PATH", "DEST", "SRC", "D", "R", "R2", "S", "W"})
+_LOCAL_METAVARS = frozenset({"DIR", "FILE", "PATH", "D"})
+"""The metavars of paths on this machine. A parameter that also takes HOST:PATH or s3:// needs another one."""
+_PATH_METAVARS = _LOCAL_METAVARS | {"DEST", "SRC", "R", "R2", "S", "W"}
 """The metavars of paths and locations. The letters are those of options such as --repo R and --wal-dir W."""
 
 _OPTION_SYNONYMS = {"--since": "--from", "--from": "--since", "--until": "--to"}
@@ -23,7 +26,7 @@ _OPTION_SYNONYMS = {"--since": "--from", "--from": "--since", "--until": "--to"}
 
 
 class AdminCommand(click.Command):
-    """A command that takes `-5` as a value instead of an option, and rejects an empty path."""
+    """A command that takes `-5` as a value instead of an option, and rejects a path that cannot be meant."""
 
     def __init__(self, *args: Any, groups: option_groups.Groups, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -51,6 +54,7 @@ class AdminCommand(click.Command):
         _unescape_params(ctx)
         for param in self.params:
             _refuse_empty_path(ctx, param)
+            _refuse_address_as_path(ctx, param)
         return remaining
 
 
@@ -83,8 +87,20 @@ def _refuse_empty_path(ctx: click.Context, param: click.Parameter) -> None:
     That is usually an unset shell variable, and must not select the default. Options such as --token-file
     are exempt, because an empty value means "none" for them.
     """
-    name = param.opts[0] if isinstance(param, click.Option) else param.human_readable_name
+    name = _name_of(param)
     is_path = (param.metavar in _PATH_METAVARS or name == "--snapshot") and not name.endswith("file")
     is_given = ctx.get_parameter_source(param.name or "") is ParameterSource.COMMANDLINE
     if is_path and is_given and ctx.params[param.name or ""] == "" and not ctx.resilient_parsing:
         raise BadInput(f"{name} is empty", remedy="is a shell variable unset?")
+
+
+def _refuse_address_as_path(ctx: click.Context, param: click.Parameter) -> None:
+    """Raise BadInput if a local path is a URL, before the command does any work or repeats its password."""
+    value = ctx.params.get(param.name or "")
+    is_local = param.metavar in _LOCAL_METAVARS
+    if is_local and isinstance(value, str) and is_address(value) and not ctx.resilient_parsing:
+        raise BadInput(f"{_name_of(param)} is a URL or an address", remedy=LOCAL_PATH_REMEDY)
+
+
+def _name_of(param: click.Parameter) -> str:
+    return param.opts[0] if isinstance(param, click.Option) else param.human_readable_name

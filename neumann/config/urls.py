@@ -1,6 +1,7 @@
-"""Keeps the password of a URL, as in `s3://KEY:SECRET@bucket`, out of errors and logs.
+"""Tells a URL from a local path, and keeps its password, as in `s3://KEY:SECRET@bucket`, out of errors.
 
-No address and no location takes credentials, but other programs do, so users write them there.
+No address and no location takes credentials, but other programs do, so users write them there. Logs hide them
+too.
 """
 
 from __future__ import annotations
@@ -11,6 +12,23 @@ from neumann.errors import BadInput
 
 _OPENING = re.compile(r"[(']?([A-Za-z][A-Za-z0-9+.-]*://)?")
 """Matches a scheme, and the bracket or quote in which a message has put the URL."""
+_ADDRESS = re.compile(r"[^/]+:/|[^/]*:\d{4,5}\s*(,|$)")
+"""Matches `host:port`, `host:/path`, and a URL, also after `Path` has dropped one of its slashes.
+
+A port has at least four digits here, so that a name can end in a time of day.
+"""
+LOCAL_PATH_REMEDY = "name a local path; if the name is meant as one, begin it with ./"
+
+
+def is_address(path: str) -> bool:
+    """Return whether what was given as a local path is a URL, or the address of another machine."""
+    return _ADDRESS.match(path) is not None
+
+
+def refuse_address(path: str, remedy: str = LOCAL_PATH_REMEDY) -> None:
+    """Raise BadInput if a local path is an address. The error omits it, because it may have a password."""
+    if is_address(path):
+        raise BadInput("a URL or an address was given in place of a local path", remedy=remedy)
 
 
 def hide_credentials(url: str) -> str:
