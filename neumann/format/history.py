@@ -33,6 +33,11 @@ LATEST_BY_OPERATOR = "restored to latest by an operator"
 LATEST_IF_MISSING = "restored to latest automatically"
 LATEST_OF_TIMELINE = "restored to latest of a chosen timeline"
 
+# With these reasons, a timeline continues the state on a member's own disk, and not that of a backup.
+CONTINUED_ALONE = "init-cluster --new-timeline"
+RETURNED_FROM_ASIDE = "aside-return"
+OWN_STATE_REASONS = CONTINUED_ALONE, RETURNED_FROM_ASIDE
+
 
 class HistoryRecord(NamedTuple):
     """Describes how one timeline began.

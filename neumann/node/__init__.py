@@ -5,6 +5,7 @@ forwarding.py         forwards requests to the leader
 named_writes.py       keeps named sessions for the writers over HTTP
 direct.py             fast paths for a caller in the only member's process
 leader_operations.py  the leader's part of snapshots, pauses and restore points
+gap_recorder.py       replicates a gap in the archive of an archive_command, and its end
 change_log.py         logs when the status changes
 
 protection/  the leader's automatic backups

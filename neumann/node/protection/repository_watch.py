@@ -5,15 +5,11 @@ restore from the repository alone would reach what the log records as archived. 
 
 A repository that cannot restore this makes the cluster DEGRADED. One that the leader cannot read gives only a
 note, because the command may have credentials that the node lacks, or may compress the log.
-
-With or without a repository, the watch also keeps the note of an open gap up to date (replica/gap_note.py).
 """
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from functools import partial
 from typing import NamedTuple
 
 from neumann.backup.archive.repairable import repairable_kind
@@ -23,10 +19,8 @@ from neumann.format.status import REPOSITORY_STEP, Problem
 from neumann.node.node import Node
 from neumann.node.protection import helper_jobs
 from neumann.node.protection.monitor import wait_for
-from neumann.node.replica import gap_note
 from neumann.node.replica.archive.protector import RepositoryCheck
 from neumann.node.replica.replica import Replica
-from neumann.node.status.archive_gap import open_gap_index
 from neumann.remedy import admin_command
 
 _INTERVAL_S = 300.0
@@ -78,7 +72,6 @@ class RepositoryWatch:
                 self._started_s = started_s
                 self._ended_s = self._now_s
                 subject.replica.waiters.notify()
-            await self._update_gap_note()
             await wait_for(self._wanted, _POLL_S)
 
     async def refresh(self) -> None:
@@ -119,19 +112,6 @@ class RepositoryWatch:
             config.backup.repo,
             config.backup.encryption_key_file,
         )
-
-    async def _update_gap_note(self) -> None:
-        """Write or delete the note. A follower writes none, because it would never learn of the backup."""
-        replica = self._node.replica
-        if replica is None or not replica.leads or not replica.config.wal.archive_command:
-            return
-
-        lag = replica.applier.lag
-        if (index := open_gap_index(replica)) != lag.noted_break_index:
-            write = partial(gap_note.write, replica.env.disk, replica.paths, replica.manifest, index)
-            with contextlib.suppress(NeumannError, OSError):  # The next poll tries again.
-                await replica.io_threads.io.run(write)
-                lag.recall_break(index)
 
     def _is_due(self) -> bool:
         if (result := self.result()) is None or self._requested_s > self._started_s:

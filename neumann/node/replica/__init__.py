@@ -31,7 +31,7 @@ Shared by the components:
     waiters.py         wakes the tasks that wait for a state of the replica
     metrics.py         what they count
     archive_lag.py     measures how far the archive is behind the log
-    gap_note.py        notes an open gap in the archive, so that a restart does not end its report
+    gap_note.py        reads the note of an open gap in the archive that an earlier release has left
 
 Sub-packages:
     archive/           the leader's side of the archive

@@ -21,8 +21,9 @@ from typing import Any
 
 from neumann.errors import Corrupt, FormatTooNew, Unavailable
 from neumann.format import command as command_format
-from neumann.format import special
+from neumann.format import gap_row, special
 from neumann.format.frame import Frame, FrameHeader, Kind
+from neumann.format.gap_row import GAP_ROW
 from neumann.format.special import Marker, Pause, Special
 from neumann.node.replica import flush_limits
 from neumann.node.replica.ages import EntryAges
@@ -298,6 +299,9 @@ class Applier:
         skipped = result.skipped
         memtable.note(frame, skipped, is_written=written is not None)
         self.visible_index = last_index
+        if rows and GAP_ROW in rows:  # A node's write of that row always has a condition.
+            version = memtable.rows.get(GAP_ROW, rows[GAP_ROW])
+            self.lag.note_gap_row(gap_row.decode(version, self._store.manifest.history))
 
         self.changes.add(frame, skipped)
         if self.indexes.by_table:

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from neumann.format.frame import FrameHeader, Kind
+from neumann.format.gap_row import GapRow
 from neumann.storage.wal import SegmentInfo
 
 _LAG_SAMPLE_NS = 200_000_000
@@ -30,16 +31,16 @@ class ArchiveLag:
 
     Attributes:
         break_index: The index of the last BREAK entry, which declares a gap in the archive or its end, or 0.
-        break_term: The term of that entry.
+        gap_row: The replicated row about the last gap, or None if this node has not read it yet.
         noted_break_index: The `break_index` that raft/gap has, or 0.
-        restorable_index: The newest state that this node, as the leader, has learned to be restorable.
+        restorable_index: The newest state that is known to be restorable.
         last_write_index: The last client entry, unless it was archived and in a snapshot before this start.
         archived_time_ns: The timestamp of the last archived frame, as far as it is known.
     """
 
     def __init__(self) -> None:
         self.break_index = 0
-        self.break_term = 0
+        self.gap_row: GapRow | None = None
         self.noted_break_index = 0
         self.restorable_index = 0
         self.last_write_index = 0
@@ -71,7 +72,6 @@ class ArchiveLag:
 
         if header.kind is Kind.BREAK:
             self.break_index = header.first_index
-            self.break_term = header.term
         if not self._entries_at or self._entries_at[-1][1] != self._entries:
             if len(self._entries_at) >= _LAG_SAMPLES_MAX:
                 self._entries_at = deque(islice(self._entries_at, 0, None, 2))
@@ -81,6 +81,13 @@ class ArchiveLag:
         """Record that raft/gap has this index, or with 0 that there is no such note."""
         self.noted_break_index = index
         self.break_index = max(self.break_index, index)
+
+    def note_gap_row(self, row: GapRow) -> None:
+        """Add what the replicated row says to what this node knows."""
+        self.gap_row = row
+        self.break_index = max(self.break_index, row.index)
+        if not row.is_open:
+            self.note_restorable(row.index)
 
     def note_restorable(self, index: int) -> None:
         """Record that the state at this index can be restored, which closes any earlier gap."""

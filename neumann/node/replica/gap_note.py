@@ -1,19 +1,19 @@
-"""The file raft/gap, in which a leader with an archive_command notes an open gap in its archive.
+"""The file raft/gap, in which the leaders of release 0.17 noted an open gap in their archive.
 
-The log drops the entry that declared the gap. Without the note, a restart would then end the report of a gap
-that no backup has closed (status/archive_gap.py). Both functions block.
+A node that finds it moves the gap into the replicated row (node/gap_recorder.py), and then deletes the
+file. Both functions block.
 """
 
 from __future__ import annotations
 
 import contextlib
 
-from neumann.env.files import read_file, write_durable
+from neumann.env.files import read_file
 from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
-from neumann.format.node_files import decode_note, encode_note
+from neumann.format.node_files import decode_note
 
 
 def read(disk: Disk, paths: Paths, manifest: Manifest) -> int:
@@ -27,10 +27,6 @@ def read(disk: Disk, paths: Paths, manifest: Manifest) -> int:
     return int(index) if timeline == str(manifest.history.timeline) else 0
 
 
-def write(disk: Disk, paths: Paths, manifest: Manifest, index: int) -> None:
-    """Note the index of an open gap, or with 0 delete the note."""
-    if index:
-        write_durable(disk, paths.gap, encode_note([str(manifest.history.timeline), str(index)]))
-        return
+def delete(disk: Disk, paths: Paths) -> None:
     with contextlib.suppress(FileNotFoundError):
         disk.unlink(paths.gap)

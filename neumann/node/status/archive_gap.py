@@ -2,8 +2,7 @@
 
 A restore cannot replay the log across a gap, so the gap is *open* until a later state can be restored. The
 leader learns that from its check of `[backup] repo` (protection/repository_watch.py), or from a backup that
-has finished. The log does not record it, so no other node knows. A leader remembers an open gap across its
-restarts (replica/gap_note.py).
+has finished. It records the gap and its end for the other nodes (node/gap_recorder.py).
 """
 
 from __future__ import annotations
@@ -19,12 +18,13 @@ def open_gap_index(replica: Replica) -> int:
 
 def is_gap_critical(replica: Replica) -> bool:
     """Return whether to report the archive as broken, which raises a critical alert."""
-    if replica.leads and not replica.state.archiving.on:
+    index = open_gap_index(replica)
+    if not index or not replica.state.archiving.on:
         return False
 
-    has_led_since_gap = replica.leads and replica.applier.lag.break_term == replica.raft.term
-    if has_led_since_gap:
-        return open_gap_index(replica) > 0
+    row = replica.applier.lag.gap_row
+    if replica.config.wal.archive_command and (replica.leads or (row is not None and row.is_open)):
+        return True
 
-    # Any other node may have missed the backup, so it reports the gap only while its log has it.
-    return open_gap_index(replica) > replica.wal.base.index
+    # Nothing tells this node of the backup, as with `protect`. So it reports the gap while its log has it.
+    return index > replica.wal.base.index

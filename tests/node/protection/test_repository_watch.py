@@ -11,13 +11,15 @@ from dataclasses import replace
 import pytest
 
 from neumann.backup import upload
-from neumann.env.files import read_file
+from neumann.env.files import read_file, write_durable
 from neumann.env.interfaces import CommandEnd
 from neumann.errors import BadInput
 from neumann.format import names
+from neumann.format.node_files import encode_note
 from neumann.node.protection.helper_jobs import _Folder
 from tests.campaigns.protection.world import Host
 from tests.node.protection.simulated import simulated
+from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
 
@@ -39,18 +41,22 @@ class ShippingHost(Host):
         return replace(super().env(process), run_command=ship)
 
 
-async def start(cluster, *, has_repo=True):
-    """Start a single node that archives with COMMAND and keeps little log. Return its host."""
+async def start(cluster, *, has_repo=True, nodes=1):
+    """Start nodes that archive with COMMAND and keep little log. Return the leader's host."""
     world = cluster.world
-    [host] = cluster.create_hosts(retain_entries=0, protect="", repo=world.location if has_repo else "")
-    host = ShippingHost(world, world.network, host.config)
-    host.config = replace(host.config, wal=replace(host.config.wal, archive_command=COMMAND))
-    world.hosts = [host]
+    repo = world.location if has_repo else ""
+    configs = [
+        host.config for host in cluster.create_hosts(nodes=nodes, retain_entries=0, protect="", repo=repo)
+    ]
+    world.hosts = [
+        ShippingHost(world, world.network, replace(config, wal=replace(config.wal, archive_command=COMMAND)))
+        for config in configs
+    ]
 
-    await host.boot()
-    await asyncio.sleep(5)
+    await asyncio.gather(*(host.boot() for host in world.hosts))
+    await asyncio.sleep(5 * nodes)
     await cluster.segments(2)
-    return host
+    return world.leader()
 
 
 def set_command(host, command):
@@ -197,4 +203,81 @@ async def test_without_a_repository_only_a_finished_backup_closes_a_gap(cluster)
     await report_backup((await cluster.call("snapshot"))["id"])
     assert await problem_steps(cluster) == []
     await restart()
+    assert await problem_steps(cluster) == []
+
+
+async def lead(cluster, host):
+    await cluster.call("leader_transfer", host.name)
+    await until(lambda: cluster.world.leader() is host, f"{host.name} leads")
+    await asyncio.sleep(5)
+
+
+async def lead_with_new_disk(cluster):
+    """Give a follower an empty disk, and let it lead once it has caught up from a snapshot."""
+    host = cluster.follower()
+    host.crash(loses_power=True)
+    host.replace_disk()
+    await host.boot()
+    await asyncio.sleep(60)
+    await lead(cluster, host)
+    return host
+
+
+async def report_new_backup(cluster):
+    host = cluster.world.leader()
+    await host.process.call(host.node.admin.run("backup_done", id=(await cluster.call("snapshot"))["id"]))
+
+
+@simulated
+async def test_a_leader_with_a_new_disk_knows_of_a_gap_and_of_its_end(cluster):
+    """Bug: it was SAFE, because only the leader of the gap remembered it."""
+    first = await start(cluster, has_repo=False, nodes=3)
+    await make_gap(cluster, first)
+    await drop_log(cluster, first)
+
+    second = await lead_with_new_disk(cluster)
+    assert await problem_steps(cluster) == ["archive"]
+    assert [host.process.run(host.node.gauges)["archive_broken"] for host in cluster.world.hosts] == [1, 1, 1]
+
+    # The first leader learns of a backup that another one has seen.
+    await report_new_backup(cluster)
+    assert safe_and_broken(second) == (1, 0)
+    await lead(cluster, first)
+    assert safe_and_broken(first) == (1, 0)
+
+
+@simulated
+async def test_a_gap_that_an_earlier_release_has_noted_stays_open(cluster):
+    """In a rolling upgrade, the node with the note has lost its leadership by the time it reads the note."""
+    leader = await start(cluster, has_repo=False, nodes=3)
+    former = cluster.follower()
+    replica = former.node.replica
+    note = encode_note([str(replica.identity.timeline), str(replica.state.applied.index)])
+
+    await former.stop()
+    write_durable(former.disk, former.paths.gap, note)
+    await former.boot()
+    await asyncio.sleep(10)
+
+    assert cluster.world.leader() is leader
+    assert safe_and_broken(leader) == (0, 1)
+    assert not former.disk.exists(former.paths.gap)
+
+    await report_new_backup(cluster)
+    assert safe_and_broken(leader) == (1, 0)
+
+
+@simulated
+async def test_the_end_of_a_gap_is_recorded_after_a_pause_of_writes(cluster):
+    host = await start(cluster, has_repo=False)
+    await make_gap(cluster, host)
+
+    await host.process.call(host.node.admin.run("pause", reason="a tarball"))
+    await report_new_backup(cluster)
+    assert await problem_steps(cluster) == ["writes"]
+    await host.process.call(host.node.admin.run("resume"))
+    await asyncio.sleep(5)
+
+    await cluster.restart()
+    await asyncio.sleep(5)
     assert await problem_steps(cluster) == []

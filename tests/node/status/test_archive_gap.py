@@ -38,7 +38,7 @@ def reports_broken(nodes):
     return [node.gauges()["archive_broken"] for node in nodes]
 
 
-async def test_only_the_leader_of_a_gap_reports_it_after_the_log_has_dropped_it(nodes):
+async def test_every_node_reports_a_gap_until_a_backup_has_closed_it(nodes):
     """Bug: a gap that a backup had closed long ago raised the critical alert after an election."""
     leader, successor, _ = nodes
 
@@ -50,16 +50,16 @@ async def test_only_the_leader_of_a_gap_reports_it_after_the_log_has_dropped_it(
     set_archive_command(nodes, "test -f %p")
     await until(lambda: reports_broken(nodes) == [1, 1, 1], "every node reports the gap")
 
-    # Once the gap's entry has left the log, only the node that led at that time reports it.
+    # Once the gap's entry has left the log, the replicated row still has it.
     async with asyncio.timeout(TIMEOUT_S):
         while any(node.replica.wal.base.index <= gap_index for node in nodes):
             await leader.write(put("later"))
             leader.replica.duties.propose_marker(snapshot=True, seal=True)
             await leader.archive_flush(TIMEOUT_S)
-    assert reports_broken(nodes) == [1, 0, 0]
+    await until(lambda: reports_broken(nodes) == [1, 1, 1], "every node still reports the gap")
 
-    # After a change of leader, no node does.
+    # After a backup, no node reports it, even after a change of leader.
     await leader.admin.run("backup_done", id=(await leader.snapshot())["id"])
     await leader.leader_transfer(successor.config.node.id)
     await until(lambda: leads(successor), "the successor leads")
-    assert reports_broken(nodes) == [0, 0, 0]
+    await until(lambda: reports_broken(nodes) == [0, 0, 0], "no node reports the gap")
