@@ -12,6 +12,7 @@ import stat
 from collections.abc import Iterator
 from pathlib import Path
 
+from neumann.env.disk import unless_chown_is_denied
 from neumann.errors import RefusedByState
 
 _NO_LINK = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
@@ -59,7 +60,8 @@ def _create(parent: str, names: list[str], like: str) -> None:
             cleanup.callback(os.close, descriptor)
             if os.listdir(descriptor):  # The parent's owner has renamed another directory to this name.
                 raise RefusedByState(f"{name} below {parent} was replaced while it was being created")
-            os.fchown(descriptor, owner.st_uid, owner.st_gid)
+            with unless_chown_is_denied():
+                os.fchown(descriptor, owner.st_uid, owner.st_gid)
 
 
 def _service_user(parent: str, opened: os.stat_result, like: str) -> os.stat_result | None:

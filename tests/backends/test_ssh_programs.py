@@ -166,3 +166,14 @@ def test_what_root_creates_belongs_to_the_owner_of_the_repository(backend, tmp_p
     created = [tmp_path / "repo/new", *(tmp_path / "repo/new").rglob("*")]
     assert len(created) == 4
     assert {(path.stat().st_uid, path.stat().st_gid) for path in created} == {(1234, 5678)}
+
+
+def test_a_root_that_may_not_change_owners_keeps_what_it_creates(backend, tmp_path, install):
+    if os.geteuid() != 0:
+        pytest.skip("only root tries to give a file away")
+    os.chown(tmp_path / "repo", 1234, 5678)
+    install("chown", "echo 'chown: Operation not permitted' >&2; exit 1")
+
+    backend.create("new/file", b"row")
+
+    assert (tmp_path / "repo/new/file").read_bytes() == b"row"

@@ -5,6 +5,7 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 
 import pytest
 
@@ -157,3 +158,27 @@ def test_without_a_known_user_the_steps_give_the_directory_away(restore, tmp_pat
     [command] = re.findall("chown .*", ended.out)
     subprocess.run(command.replace("USER", "nobody"), shell=True, check=True)
     assert {path.owner() for path in (tmp_path / "new data").rglob("*")} == {"nobody"}
+
+
+def test_the_library_chooses_the_same_owner_as_the_command(restore, tmp_path):
+    """Bug: it left a new directory root's, and the application could not open it."""
+    data = tmp_path / "home/new/data"
+
+    Repository(tmp_path / "repo").restore(data, until="latest")
+
+    assert {path.owner() for path in (data.parent, data, *data.rglob("*"))} == {"nobody"}
+
+
+def test_a_root_that_may_not_change_owners_keeps_its_files(restore, tmp_path):
+    """Bug: a container's root without CAP_CHOWN could not use a volume of another user."""
+    home = tmp_path / "home"
+    program = f"""if True:
+        from neumann import Repository
+        Repository("{tmp_path}/repo").copy_to("{home}")
+        Repository("{home}").restore("{home}/data", until="latest")
+    """
+
+    subprocess.run(["setpriv", "--bounding-set=-chown", sys.executable, "-c", program], check=True)
+
+    assert {path.owner() for path in home.rglob("*")} == {"root"}
+    assert (home / "data/raft/identity").exists()
