@@ -20,12 +20,12 @@ class GapRow(NamedTuple):
     """What the row says about a timeline.
 
     Attributes:
-        index: The index of the `break` entry, or 0 if no gap is recorded.
+        break_index: The index of the `break` entry, or 0 if no gap is recorded.
         is_open: Whether no later state is known to be restorable.
         revision: The row's revision, or 0 if there is no row.
     """
 
-    index: int = 0
+    break_index: int = 0
     is_open: bool = False
     revision: int = 0
 
@@ -35,7 +35,7 @@ def encode_put(row: GapRow, history: History) -> bytes:
 
     Nodes notice a change of the row by that condition (node/replica/applier.py).
     """
-    value = {"timeline": str(history.timeline), "index": row.index, "open": row.is_open}
+    value = {"timeline": str(history.timeline), "index": row.break_index, "open": row.is_open}
     condition = (command.REVISION, row.revision) if row.revision else (command.ABSENT,)
     return command.encode_put(command.ARCHIVE_TABLE, _KEY, command.pack_value(value), condition)
 

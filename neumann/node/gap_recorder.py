@@ -62,13 +62,13 @@ class GapRecorder:
             lag.note_gap_row(lag.gap_row or gap_row.decode(version, history))  # A write may have come first.
             return
 
-        if 0 < lag.noted_break_index <= lag.gap_row.index:
+        if 0 < lag.noted_break_index <= lag.gap_row.break_index:
             await replica.io_threads.io.run(partial(gap_note.delete, replica.env.disk, replica.paths))
             lag.recall_break(0)
 
         # A follower may have missed the backup. It reports only the note of an earlier release, which the
         # leader lacks.
         may_write = replica.write_gate() is None if replica.leads else lag.noted_break_index > 0
-        known = lag.gap_row._replace(index=lag.break_index, is_open=open_gap_index(replica) > 0)
+        known = lag.gap_row._replace(break_index=lag.break_index, is_open=open_gap_index(replica) > 0)
         if may_write and known != lag.gap_row and replica.state.pause is None:
             await self._write(gap_row.encode_put(known, history))

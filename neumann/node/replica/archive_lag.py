@@ -85,9 +85,9 @@ class ArchiveLag:
     def note_gap_row(self, row: GapRow) -> None:
         """Add what the replicated row says to what this node knows."""
         self.gap_row = row
-        self.break_index = max(self.break_index, row.index)
+        self.break_index = max(self.break_index, row.break_index)
         if not row.is_open:
-            self.note_restorable(row.index)
+            self.note_restorable(row.break_index)
 
     def note_restorable(self, index: int) -> None:
         """Record that the state at this index can be restored, which closes any earlier gap."""
