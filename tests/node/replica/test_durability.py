@@ -25,7 +25,7 @@ import pytest
 
 from neumann.config import Config
 from neumann.env import Disk, File
-from neumann.env.disk import RealDisk
+from neumann.env.disk import RealDisk, RealFile
 from neumann.errors import StorageFailed
 from neumann.format import frame as frame_format
 from neumann.format import names, node_files
@@ -40,7 +40,16 @@ from neumann.node.replica.sync_mark import SyncMarkWriter
 from neumann.runtime import real_env
 from neumann.storage.wal import Log, LogFiles, Synced, TwoSlotFile
 from tests.node.replica.context import LoneContext
-from tests.support.nodes import configs_of, is_formed, leads, start, suspend_election_timeouts, write_rows
+from tests.support.nodes import (
+    cluster,
+    configs_of,
+    is_formed,
+    leads,
+    put,
+    start,
+    suspend_election_timeouts,
+    write_rows,
+)
 from tests.support.polling import until
 
 BASE = LogPoint(0, 0, 1)
@@ -278,3 +287,21 @@ async def test_frames_of_an_earlier_term_count_as_durable(tmp_path: Path) -> Non
     assert of_earlier_terms
     for synced, durable_index in of_earlier_terms:
         assert durable_index == synced.point.index
+
+
+async def test_the_nodes_of_a_cluster_never_sync_their_log_on_the_event_loop(tmp_path, monkeypatch) -> None:
+    """A leader whose disk hangs must keep writing through the disks of its followers, and answer /health.
+
+    A node without ports does sync there if its disk is fast, so the syncs of this test take no time.
+    """
+    threads = set()
+
+    async with cluster(tmp_path) as running:
+        [leader] = [each.node for each in running if leads(each.node)]
+        with monkeypatch.context() as patched:
+            patched.setattr(RealFile, "sync", lambda file: threads.add(threading.current_thread()))
+            for number in range(50):
+                await leader.write(put("k", number))
+
+    assert threads
+    assert threading.current_thread() not in threads

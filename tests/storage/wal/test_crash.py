@@ -19,6 +19,7 @@ from random import Random
 import pytest
 
 from neumann.format.frame import Frame
+from neumann.storage.wal import writer
 from tests.sim.disk import SimCrash, SimDisk
 from tests.storage.wal.bench import Bench
 
@@ -52,6 +53,7 @@ SCRIPTS: dict[str, list[Step]] = {
         append("..", 6, after=0),
     ],
     "drops": [append("..S..S..S.S."), mark, drop(6), append("S."), mark, drop(9), append(".", 2, after=11)],
+    "zeros after a short write": [append("99"), *[append("2")] * 3, append(".", 2, after=20), append("2", 2)],
     "beyond the segment's room": [append("9" * 8), append("9" * 8), mark, append("9" * 8)],
 }
 
@@ -119,11 +121,12 @@ def bench_after_restart(bench: Bench, disk: SimDisk) -> Bench:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_crash_at_every_change_of_the_disk(name: str) -> None:
+def test_a_crash_at_every_change_of_the_disk(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bug 8 (tests/known_bugs.py): a crash between writing, naming and syncing a segment was not considered.
 
     Here the crash comes at each disk operation in turn, until the script runs to its end.
     """
+    monkeypatch.setattr(writer, "_STRETCH_BYTES", 1024)  # so that these small logs are filled with zeros too
     crash_at, crashed = 0, True
     while crashed:
         bench, expectation, crashed = run_until_crash(SCRIPTS[name], crash_at)

@@ -10,15 +10,16 @@ syncs it. The sync mark, which `bench.mark()` writes, records how far the log is
 
 from __future__ import annotations
 
+from itertools import accumulate
 from random import Random
 from typing import Any
 
 import pytest
 
 from neumann.errors import DiskFull, StorageFailed
-from neumann.storage.wal import Log, LogFiles
-from tests.sim.disk import SimDisk
-from tests.storage.wal.bench import BASE, CLUSTER, SEGMENT_BYTES, TIMELINE, Bench
+from neumann.storage.wal import Log, LogFiles, writer
+from tests.sim.disk import SimDisk, SimFile
+from tests.storage.wal.bench import BASE, CLUSTER, SEGMENT_BYTES, TIMELINE, Bench, data_frame
 
 
 def log_with_two_entries(disk: SimDisk) -> Bench:
@@ -299,3 +300,29 @@ def test_the_order_of_a_truncation(monkeypatch: pytest.MonkeyPatch) -> None:
         ("sync", "0001.wal"),
     ]
     assert changes[0][1] == sync_mark, "the mark is lowered first"
+
+
+@pytest.mark.parametrize("is_inline", [False, True], ids=["in a batch", "on the event loop"])
+def test_only_one_short_write_in_a_stretch_reaches_unwritten_space(is_inline, monkeypatch) -> None:
+    """Such a write costs a second flush on ext4."""
+    stretch_bytes = SEGMENT_BYTES // 4
+    monkeypatch.setattr(writer, "_STRETCH_BYTES", stretch_bytes)
+    bench = Bench(SimDisk()).create()
+    bench.append("99")  # This nearly fills the first stretch.
+    ends = []
+    pwrite = SimFile.pwrite
+
+    def recording(file, data, offset):
+        ends.append(offset + len(data))
+        pwrite(file, data, offset)
+
+    monkeypatch.setattr(SimFile, "pwrite", recording)
+    while bench.log.synced.offset <= 3 * stretch_bytes:
+        if is_inline:
+            bench.log.append_now(data_frame(bench.log.last))
+        else:
+            bench.append(".")
+
+    assert {end for end in accumulate(ends, max) if end > stretch_bytes} == {
+        n * stretch_bytes for n in (2, 3, 4)
+    }
