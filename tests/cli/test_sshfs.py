@@ -1,4 +1,4 @@
-"""A repository on sshfs is read only if the mount does not cache.
+"""A repository on sshfs is used, and a restore of `latest` waits until the caches of the mount have expired.
 
 The mounts are real. Their `ssh` is a script that runs the SFTP server directly, so they need no network.
 """
@@ -7,11 +7,12 @@ import contextlib
 import os
 import shutil
 import subprocess
+from pathlib import Path
 
 import pytest
 
 from neumann import Repository
-from neumann.errors import RefusedByState
+from neumann.backends import sshfs
 from tests.support.months import Months
 
 SFTP_SERVER = "/usr/lib/openssh/sftp-server"
@@ -52,24 +53,19 @@ def mount(months, tmp_path, program_dir, monkeypatch):
         yield mount
 
 
-@pytest.mark.parametrize("options", [(), ("-o", "dir_cache=no"), ("-o", "dir_cache=no,attr_timeout=0.5")])
-def test_a_mount_that_caches_is_refused(mount, admin, options):
-    """Bug: a restore used the cached listing, and silently missed the newest rows."""
-    point = mount(*options)
+def test_a_restore_has_the_rows_that_the_caches_hide(mount, months, tmp_path, monkeypatch):
+    """Bug: a restore used the cached listing, and silently missed the newest rows. Later it was refused."""
+    cache_s = 2
+    monkeypatch.setattr(sshfs, "CACHE_S", cache_s + 2)  # the same margin as for the default of 20 s
+    point = mount("-o", f"dcache_timeout={cache_s}")
 
-    with pytest.raises(RefusedByState):
-        Repository(point).open_at("latest")
-    assert admin("wal-verify", "--wal-dir", point / "wal").code == RefusedByState.exit_code
-
-
-@pytest.mark.parametrize(
-    "options", [("-o", "dir_cache=no,attr_timeout=0"), ("-oattr_timeout=0", "-o", "dir_cache=no")]
-)
-def test_a_mount_without_caches_shows_the_newest_rows(mount, months, options):
-    point = mount(*options)
-    Repository(point).open_at("latest").close()
-
+    # Reading fills the caches just before the newest log arrives.
     months.pass_days(1)
+    newest = max((Path(months.path) / "wal").glob("*.wal"))
+    held_back = newest.rename(tmp_path / "held-back")
+    assert newest.name not in os.listdir(point / "wal")
+    held_back.rename(newest)
 
-    with Repository(point).open_at("latest") as mounted, Repository(months.path).open_at("latest") as direct:
-        assert mounted.index == direct.index
+    mounted = Repository(point).restore(tmp_path / "mounted", until="latest")
+
+    assert mounted.index == Repository(months.path).restore(tmp_path / "direct", until="latest").index
