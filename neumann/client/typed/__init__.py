@@ -13,7 +13,9 @@ convert.py        instances to plain values and back, with aliases
 dates.py          subclasses of `datetime` and `date`
 stored_values.py  undoes the changes that a model's own code makes during a read
 compare.py        finds where a value that was read differs from the one that was put
+kinds.py          the types that `find` and SQL can compare
 search.py         how `find` compares a field
 sql_fields.py     how SQL reads a field
+records.py        records that in the store, for readers without the model
 failures.py       describes an error without the value that caused it
 """

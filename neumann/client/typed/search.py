@@ -1,8 +1,8 @@
 """Translates the fields and values of a typed `find` into what the node compares.
 
 The node sees only stored values, and runs none of the model's code. So `field_of` tells it a field's *kind*,
-which decides how values compare (format/sort_keys.py): a Decimal, for example, is stored as text but sorts as
-a number. `equality` and `operand` convert the caller's values to their stored form.
+which decides how values compare (kinds.py). `equality` and `operand` convert the caller's values to their
+stored form.
 """
 
 from __future__ import annotations
@@ -10,32 +10,19 @@ from __future__ import annotations
 import dataclasses
 from contextlib import suppress
 from datetime import datetime
-from decimal import Decimal
-from enum import Enum
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv6Address
-from pathlib import PurePath
 from types import NoneType
-from typing import Annotated, Any, Literal, get_args, get_origin
-from uuid import UUID
+from typing import Annotated, Any, get_args, get_origin
 
 from neumann.client.typed import convert, dates, schema
+from neumann.client.typed.kinds import classes_of, kinds_of
 from neumann.errors import BadInput
 from neumann.format.command import numpy_remedy
 from neumann.format.find import Field
 from neumann.format.mistakes import remedy_for
 from neumann.format.one_of import OneOf
-from neumann.format.sort_keys import BOOLEAN, DATETIME, DECIMAL, NUMBER, PLAIN, UUID_KIND
+from neumann.format.sort_keys import BOOLEAN, DATETIME, NUMBER
 
-_KINDS = {
-    Decimal: DECIMAL,
-    UUID: UUID_KIND,
-    **dict.fromkeys((str, int, float, bytes, PurePath, IPv4Address, IPv6Address), PLAIN),
-}
-_PYDANTIC_KINDS = {  # by name, because pydantic is optional
-    **dict.fromkeys(("AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"), DATETIME),
-    **dict.fromkeys(("EmailStr", "AnyUrl", "SecretStr", "SecretBytes", "PastDate", "FutureDate"), PLAIN),
-}
 _SERIALIZERS = {"PlainSerializer", "WrapSerializer", "EncodedStr", "EncodedBytes", "Json"}
 
 
@@ -56,7 +43,7 @@ def field_of(model: Any, name: str) -> Field:
 
     # All members of a union, apart from None, must be of one kind.
     classes = [cls for cls in classes_of(field.annotation) if cls is not NoneType]
-    kinds = {kind_of(cls) for cls in classes}
+    kinds = {kinds_of(cls).find for cls in classes}
     kind = kinds.pop() if len(kinds) == 1 else None
     if kind is None or schema.is_root_model(model):
         raise _unsupported(model, name, "its type is not supported")
@@ -148,36 +135,9 @@ def _exact_types(field: schema.Field) -> list[Any]:
     types = schema.alternatives(field.annotation)
     if int in types or float in types:
         types += [int, float]
-    if any(kind_of(cls) == DATETIME for cls in types):
+    if any(kinds_of(cls).find == DATETIME for cls in types):
         types.append(dates.standard_class(datetime))
     return types
-
-
-def classes_of(annotation: Any) -> list[Any]:
-    """Return the classes that a field can hold, with an enum or a Literal replaced by those of its values."""
-    found = []
-    for member in schema.alternatives(annotation):
-        if get_origin(member) is Literal:
-            found += [cls for value in get_args(member) for cls in classes_of(type(value))]
-        elif isinstance(member, type) and issubclass(member, Enum):
-            found += [type(item.value) for item in member]
-        else:
-            found.append(member)
-    return found
-
-
-def kind_of(cls: Any) -> str | None:
-    """Return the kind by which the node compares this class, or None if it is not supported."""
-    if cls is Any:
-        return PLAIN
-    if standard := dates.standard_class(cls):
-        return DATETIME if issubclass(standard, datetime) else PLAIN
-    for base in getattr(cls, "__mro__", ()):
-        if base in _KINDS:
-            return _KINDS[base]
-        if base.__module__.startswith("pydantic.") and base.__name__ in _PYDANTIC_KINDS:
-            return _PYDANTIC_KINDS[base.__name__]
-    return None
 
 
 def _coercing_kind(classes: list[Any]) -> str | None:

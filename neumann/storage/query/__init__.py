@@ -20,8 +20,12 @@ Columns:
 
 What values mean:
     modeled.py       what the model of a typed table says about a field
-    decimals.py      Decimals as numbers
+    recorded.py      the same as the store records it, for every reader
+    decimals.py      Decimals and durations as numbers
     instants.py      times as instants
+    nested_times.py  the same inside nested values
+    mistakes.py      refuses a comparison that takes a text for a number
+    scopes.py        which stored column a name stands for
     ambiguity.py     refuses a result that depends on whether a text is a number
     usage.py         how a statement uses a column, which saves most of those checks
 

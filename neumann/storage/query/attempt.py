@@ -14,9 +14,7 @@ from neumann.storage.query.ambiguity import Reading
 from neumann.storage.query.lookup import IndexCopy
 from neumann.storage.query.modeled import ModeledFields
 from neumann.storage.query.planner import InMode
-
-Models = Mapping[str, Sequence[str]]
-"""The fields that the caller declares, by table. Such a table exists even without a row."""
+from neumann.storage.query.recorded import Models
 
 
 @dataclasses.dataclass
@@ -39,7 +37,7 @@ class Attempt:
     `fields` are those of each table, or None if they have to be found first. That may take a scan, so a
     correction of only types or plans keeps them.
 
-    `modeled` never changes. `reading` changes only for the further runs of ambiguity.py.
+    `modeled` grows with `tables`. `reading` changes only for the further runs of ambiguity.py.
     """
 
     tables: list[str]

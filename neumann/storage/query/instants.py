@@ -15,12 +15,13 @@ from functools import lru_cache
 from itertools import chain, pairwise
 
 from neumann.storage.query.columns import fold
-from neumann.storage.query.spelling import names_in, words_of
+from neumann.storage.query.spelling import name_of, names_in, words_of
 
 COLLATION = "NEUMANN_INSTANT"
 COLLATE = f"/*\ue002*/COLLATE {COLLATION}/**/"
 """The SQL comments set it apart from the user's text, so that it can be removed from a column's name."""
 
+_COLLATION_WORD = fold(COLLATION)
 _TIME = re.compile(r"\d{4}-\d\d-\d\d(?:[T ][\d:]++(?:[.,](?P<fraction>\d++))?[-+\d:Z]*+)?")
 _TIME_CHARS_MAX = 64
 _PASSING = frozenset(
@@ -86,7 +87,7 @@ class _Group:
 
 def collate(sql: str, columns: Collection[str]) -> str:
     """Insert COLLATE wherever one of these folded columns, or an alias of it, would lose its collation."""
-    names = set(columns)
+    names = {*columns, _COLLATION_WORD}
     if names.isdisjoint(map(fold, names_in(sql))):
         return sql
 
@@ -106,7 +107,7 @@ def may_compare_write_time(sql: str) -> bool:
     for (word, _), (after, _) in pairwise(chain(words_of(sql), [("", 0)])):
         depth += (word == "(") - (word == ")")
         selects += word in ("select", "values")
-        if _name(word) == "time":
+        if name_of(word) == "time":
             is_alone = before in ("select", "by", ",") and after in _AFTER_A_LISTED_COLUMN
             if depth or not is_alone:
                 return True
@@ -142,28 +143,25 @@ def _find_offsets(sql: str, columns: Collection[str], names: set[str]) -> list[i
                 group.has_time = False
             if word != ",":
                 group.clause = word
+        elif word == _COLLATION_WORD:  # nested_times.py has found a time here.
+            group.has_time = True
         elif not group.clause and group.opener and after in (",", ")"):  # as in WITH c(a, b) AS
             names.update(map(fold, names_in(word)))
-        elif _name(word) in names and after not in ("(", "."):
+        elif name_of(word) in names and after not in ("(", "."):
             group.has_time = True
             is_argument = group.opener in _PASSING and group.columns is None and after in (",", ")")
             is_case_result = after in ("when", "else", "end")
             # Of two columns, the left one would decide the collation.
-            is_right_operand = before in ("<", ">", "=") and _name(word) in columns and after != "collate"
+            is_right_operand = before in ("<", ">", "=") and name_of(word) in columns and after != "collate"
             if is_argument or is_case_result or is_right_operand:
                 offsets.add(end)
             # IN takes the collation only from its left side.
             if group.opener == "in" and group.columns is None and after in (",", ")"):
                 offsets.add(group.left_end)
         elif group.has_time and group.clause == "select" and after in (",", "from"):
-            is_alias = before in ("as", ")", "end") or _name(before) in names
-            if is_alias and word != "end":
-                names.add(_name(word))
+            is_alias = before in ("as", ")", "end") or name_of(before) in names
+            if is_alias and name_of(word) not in ("", "end"):
+                names.add(name_of(word))
         before = word if "." not in (word, after) else before  # A qualifier does not count.
         left_end = left_end if word in ("not", "in") else end
     return sorted(offsets)
-
-
-def _name(word: str) -> str:
-    """Return a word without the quotes of a name, and folded."""
-    return fold(word[1:-1]) if word.startswith(('"', "`", "[")) else word

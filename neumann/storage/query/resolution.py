@@ -11,7 +11,7 @@ Only a scan of a whole table finds all of its columns. To avoid that scan, a sta
    runs with these columns. If a column is not found, or the first preparation fails, the table is scanned for
    all of its fields, and SQLite validates the statement by them. A NATURAL JOIN always needs that scan.
 
-`engine` is the apsw module, and `models` has the fields that the caller declares for its typed tables.
+`engine` is the apsw module, and `models` has the fields that models declare (recorded.py).
 """
 
 from __future__ import annotations
@@ -20,25 +20,28 @@ from collections.abc import Sequence
 from typing import Any
 
 from neumann.errors import BadInput
-from neumann.format.command import prefix_end
+from neumann.format.command import MODELS_TABLE, prefix_end, row_key
 from neumann.storage.query import spelling, syntax
-from neumann.storage.query.attempt import Models
 from neumann.storage.query.columns import COLUMNS_MAX, FIXED, Interrupt, find_fields, first_row, fold, fold_of
 from neumann.storage.query.database import Database, list_names
 from neumann.storage.query.execution import prepare
+from neumann.storage.query.recorded import Descriptions, Models
 from neumann.storage.query.refusals import refusal
 from neumann.storage.store.view import View
 
 _STAR = "*"
 
 
-def tables_spelled(view: View, sql: str, check: Interrupt, models: Models) -> list[str]:
-    """Return the tables that the statement spells exactly, and that have rows or a model."""
+def tables_spelled(view: View, sql: str, check: Interrupt, described: Descriptions) -> list[str]:
+    """Return the tables that the statement spells exactly, with rows or a model. Read their records."""
     tables: list[str] = []
     possible = syntax.possible_tables(sql)  # To look up a word costs a seek in every table file.
     for word in dict.fromkeys(spelling.names_in(sql)):
         check()
-        if word in models or (fold(word) in possible and first_row(view, word)):
+        is_possible = fold(word) in possible
+        if is_possible:
+            described.add_record(word)
+        if word in described.models or (is_possible and first_row(view, word)):
             tables.append(word)
     return tables
 
@@ -48,21 +51,35 @@ def table_in_another_case(view: View, error: str, models: Models) -> str:
     if not error.startswith("no such table: "):
         return ""
 
-    # Extend the name letter by letter in both cases, and keep the prefixes with which some row begins.
-    prefixes = [""]
     name = fold(error.partition(": ")[2].removeprefix("main."))
-    for letter in name:
-        variants = {letter, letter.upper() if letter.isascii() else letter}
-        longer = [prefix + variant for prefix in prefixes for variant in sorted(variants)]
-        prefixes = [prefix for prefix in longer if view.scan(prefix, prefix_end(prefix), limit=1)]
-
-    tables = [table for table in prefixes if first_row(view, table)]
-    tables = tables or [table for table in models if fold(table) == name]
+    tables = [table for table in _stored_spellings(view, "", name) if first_row(view, table)]
+    if not tables:
+        records = row_key(MODELS_TABLE, "")
+        recorded = [
+            table for table in _stored_spellings(view, records, name) if _exists(view, records + table)
+        ]
+        tables = sorted({*recorded, *(table for table in models if fold(table) == name)})
     if len(tables) > 1:
         raise BadInput(
             f"the tables {list_names(tables)} differ only in case", remedy="write it as it is there"
         )
     return tables[0] if tables else ""
+
+
+def _stored_spellings(view: View, start: str, name: str) -> list[str]:
+    """Return the spellings of a folded name with which the address of some row continues after `start`."""
+    # Extend the name letter by letter in both cases, and keep the prefixes with which some row begins.
+    prefixes = [start]
+    for letter in name:
+        variants = {letter, letter.upper() if letter.isascii() else letter}
+        longer = [prefix + variant for prefix in prefixes for variant in sorted(variants)]
+        prefixes = [prefix for prefix in longer if view.scan(prefix, prefix_end(prefix), limit=1)]
+    return [prefix.removeprefix(start) for prefix in prefixes]
+
+
+def _exists(view: View, address: str) -> bool:
+    version = view.get(address)
+    return version is not None and version[0] is not None
 
 
 def fields_read(

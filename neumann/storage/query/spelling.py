@@ -91,6 +91,13 @@ def words_of(sql: str) -> Iterator[tuple[str, int]]:
                 yield token[0], end
 
 
+def name_of(word: str) -> str:
+    """Return the folded name that a word of `words_of` spells, or "" for a constant or an operator."""
+    if word.startswith(('"', "`", "[")):
+        return fold(word[1:-1].replace('""', '"'))
+    return word if word[:1].isalpha() or word[:1] == "_" or not word[:1].isascii() else ""
+
+
 def unique(names: Sequence[str], others: Collection[str] = ()) -> list[str]:
     """Return the names, with a mark on each that SQL would confuse with an earlier one or with `others`."""
     taken = set(others)

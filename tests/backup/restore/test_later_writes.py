@@ -142,12 +142,13 @@ def test_sessions_locks_and_expiry_are_not_writes(tmp_path):
     value = command.pack_value(1)
     kept = cluster.put("kept", 1)
 
-    # None of these counts: a new session, a lock, the deletion of an expired row, a malformed command.
+    # None of these counts: a new session, a lock, a model, an expiry, a malformed command.
     record = command.expiry_key("t", "a")
     expiry = [(DELETE, EXPIRY_TABLE, record, (REVISION, 1), None), (DELETE, "t", "a", None, None)]
     lock = command.encode_put(LOCK_TABLE, "l", value)
+    model = command.encode_put(command.MODELS_TABLE, "t", value)
     malformed = value
-    cluster.write(Kind.DATA, [command.encode_open(), lock, command.encode_batch(expiry), malformed])
+    cluster.write(Kind.DATA, [command.encode_open(), lock, model, command.encode_batch(expiry), malformed])
 
     # A put with an expiry record counts once.
     expiring_put = [(PUT, "t", "a", None, value), (PUT, EXPIRY_TABLE, record, None, value)]

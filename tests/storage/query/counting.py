@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from neumann.format.command import MODELS_TABLE, split_row_key
 from neumann.storage.store.view import View
 
 
@@ -12,7 +13,7 @@ class Counting(View):
 
     Attributes:
         rows: The number of rows that scans have read. A scan reads them in batches, called runs.
-        points: The number of lookups of a single key.
+        points: The number of lookups of a single key, apart from those of the records of models.
     """
 
     def __init__(self, view: View) -> None:
@@ -26,5 +27,5 @@ class Counting(View):
             yield batch
 
     def get(self, row: str) -> Any:
-        self.points += 1
+        self.points += split_row_key(row)[0] != MODELS_TABLE
         return super().get(row)

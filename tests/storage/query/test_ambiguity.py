@@ -239,3 +239,120 @@ def test_a_bound_of_keys_may_be_built_from_a_number():
     """Bug: the range of a prefix was refused if the prefix came from an integer."""
     sql = "SELECT key FROM t WHERE key >= ?1 || '/' AND '' || ?1 || 0 > key"
     assert rows_of(numbered(["7/a", "70/a"]), sql, [7]) == [("7/a",)]
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT max(key) FROM t",
+        'SELECT n, MIN(DISTINCT t."key") FROM t GROUP BY n',
+        "SELECT max(id) FROM (SELECT key AS id FROM t)",
+        "WITH c AS (SELECT * FROM t) SELECT (SELECT max(key) FROM c) + 1",
+    ],
+)
+def test_keys_that_are_numbers_have_no_extreme_as_text(sql):
+    """Bug: the highest of the keys 1 to 120 was silently 99."""
+    with pytest.raises(BadInput, match=r"CAST\(key"):
+        run_query(numbered(range(1, 121)), sql)
+
+
+@pytest.mark.parametrize(
+    ("keys", "sql", "expected"),
+    [
+        ((9, 10), "SELECT max(CAST(key AS NUMERIC)) FROM t", 10),
+        ((9, 10), "SELECT max(CAST(key AS TEXT)) FROM t", "9"),
+        ((9, 10), "SELECT max(key) FROM (SELECT CAST(key AS INTEGER) AS key FROM t)", 10),
+        ((9, 10), "SELECT max(i.key) FROM t, json_each('[5, 6]') i WHERE t.key != ''", 1),
+        (("09", 10), "SELECT max(key) FROM t", "10"),
+        ((9, 10, "x"), "SELECT max(key) FROM t", "x"),
+    ],
+)
+def test_other_extremes_of_keys_stay(keys, sql, expected):
+    assert rows_of(numbered(keys), sql) == [(expected,)]
+
+
+def test_the_extreme_key_of_one_table_may_be_joined_with_keys_that_are_numbers():
+    rows = {row_key("users", str(key)): {} for key in (9, 10)} | {row_key("orders", "o1"): {"user": 9}}
+    view = View({row: (pack_value(value), 1, 1) for row, value in rows.items()}, (), ())
+    sql = "SELECT max({}.key) FROM orders o JOIN users u ON u.key = o.user"
+
+    assert rows_of(view, sql.format("o")) == [("o1",)]
+    with pytest.raises(BadInput, match="users"):
+        run_query(view, sql.format("u"))
+
+
+NUMBERED = "SELECT CAST(key AS INTEGER) AS key FROM t"
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        f"{NUMBERED} WHERE key > 9 AND n IN (SELECT 1)",
+        f"{NUMBERED} WHERE key > 9 UNION SELECT 0",
+        f"SELECT * FROM ({NUMBERED} WHERE key > 9)",
+        f"WITH c AS ({NUMBERED}) SELECT c.key FROM c JOIN t ON t.n = 1 WHERE t.key > 9",
+        f"SELECT * FROM (SELECT key FROM t WHERE key IN ({NUMBERED})) WHERE key > 9",
+        f"{NUMBERED} WHERE key > '9' AND n IN (SELECT 1)",
+    ],
+)
+def test_an_alias_beside_another_select_does_not_hide_the_key(sql):
+    """Bug: any second SELECT ended the refusal, and the statement silently missed the key 10."""
+    with pytest.raises(BadInput, match=r"CAST\(key"):
+        run_query(numbered([9, 10]), sql)
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        f"WITH c AS ({NUMBERED}), d AS (SELECT * FROM c) SELECT key FROM d WHERE key > 9",
+        f"SELECT c.key FROM ({NUMBERED}) AS c JOIN t ON t.key = c.key WHERE c.key > 9",
+        f"SELECT key FROM ({NUMBERED}) WHERE EXISTS (SELECT 1 WHERE key > 9)",
+        f"WITH RECURSIVE c AS ({NUMBERED} WHERE key = 9 UNION SELECT key + 1 FROM c WHERE key < 10) "
+        "SELECT max(key) FROM c",
+    ],
+)
+def test_an_outer_select_compares_the_alias(sql):
+    assert rows_of(numbered([9, 10]), sql) == [(10,)]
+
+
+NAMES = ("ann", "1984", "300", None)
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("SELECT a FROM posts WHERE a IS NOT NULL ORDER BY a LIMIT 2", ["1984", "300"]),
+        ("SELECT a FROM posts WHERE a > '2' ORDER BY a", ["300", "ann"]),
+        ("SELECT min(a) FROM posts WHERE revision > 0", ["1984"]),
+        ("SELECT a FROM posts WHERE key IN ('p1', 'p2') ORDER BY a", ["1984", "300"]),
+        (
+            "SELECT a FROM (SELECT a, count(*) AS n FROM posts GROUP BY a) WHERE n > 0 ORDER BY a",
+            [None, *sorted(NAMES[:3])],
+        ),
+        ("SELECT p.a FROM posts p JOIN posts q ON p.a = q.b ORDER BY 1", ["1984", "300", "ann"]),
+    ],
+)
+def test_whole_numbers_beside_words_are_texts(sql, expected):
+    """Bug: a list of users was refused as soon as two of them had only digits in their names."""
+    assert rows_of(posts_with(NAMES), sql) == [(name,) for name in expected]
+
+
+@pytest.mark.parametrize(
+    ("values", "sql"),
+    [
+        (NAMES, "SELECT key FROM posts WHERE a > 500"),
+        (NAMES, "SELECT key FROM posts WHERE 300 IN (a, 'x')"),
+        (NAMES, "SELECT key FROM posts WHERE coalesce(a, 0) > 500"),
+        (NAMES, "SELECT key FROM posts WHERE a > 250 + 250"),
+        (NAMES, "SELECT key FROM posts WHERE a BETWEEN '' AND 500 OR a = revision * 300"),
+        (NAMES, "SELECT key FROM posts WHERE CASE a WHEN 300 THEN 'yes' END NOTNULL"),
+        (NAMES, "SELECT key FROM posts GROUP BY key HAVING max(a) > 500"),
+        (NAMES, "SELECT key FROM (SELECT key, a age FROM posts) WHERE age > 500"),
+        (NAMES, "SELECT (SELECT min(a) FROM posts) < 500"),
+        (("", "1984", "300"), "SELECT a FROM posts ORDER BY a"),
+        (("n/a", "10.5", "9"), "SELECT a FROM posts ORDER BY a"),
+    ],
+)
+def test_whole_numbers_beside_words_may_still_be_numbers(values, sql):
+    with pytest.raises(BadInput, match="CAST"):
+        run_query(posts_with(values), sql)

@@ -1,0 +1,241 @@
+"""A reader without a model reads a table as its record says, and gets the types of the model's fields.
+
+Bug: only the client that had opened a typed table knew its types. Others were refused, or got wrong rows.
+"""
+
+from dataclasses import dataclass, field, make_dataclass
+from datetime import datetime, timedelta
+from decimal import Decimal
+from typing import NamedTuple, TypedDict
+from uuid import UUID, uuid4
+
+import pydantic
+import pytest
+
+from neumann.errors import BadInput
+from neumann.format.command import MODELS_TABLE
+from tests.storage.query.written import fields_of, written_by
+from tests.support.query_state import rows_of, run_query, run_with
+
+
+@dataclass
+class Order:
+    total: Decimal
+    state: str = "new"
+
+
+TextOrder = make_dataclass("TextOrder", [("total", str)])
+FloatOrder = make_dataclass("FloatOrder", [("total", float)])
+StateOnly = make_dataclass("StateOnly", [("state", str, "open")])
+ORDERS = {"small": {"total": "9.50"}, "large": {"total": "250.00", "state": "paid"}}
+LARGEST = "SELECT key FROM orders ORDER BY total DESC LIMIT 1"
+
+
+@pytest.mark.parametrize(
+    ("writers", "default"),
+    [
+        pytest.param([Order], "new", id="one model"),
+        pytest.param([FloatOrder, Order], "new", id="a later type wins"),
+        pytest.param([Order, TextOrder], "new", id="str replaces no Decimal"),
+        pytest.param([Order, StateOnly], "open", id="no field is removed"),
+    ],
+)
+def test_writers_are_merged_by_field(writers, default):
+    view = written_by({"orders": writers}, orders=ORDERS)
+
+    assert rows_of(view, LARGEST) == [("large",)]
+    assert rows_of(view, "SELECT key FROM orders WHERE state = ?", [default]) == [("small",)]
+
+
+def test_the_own_model_of_a_reader_wins_by_field():
+    view = written_by({"orders": [Order], "carts": [Order]}, orders=ORDERS)
+    own = {
+        "models": {"orders": ["total"], "carts": ["total"]},
+        "modeled": {"orders": fields_of(TextOrder), "carts": fields_of(TextOrder)},
+    }
+
+    assert run_with(view, "SELECT state FROM orders ORDER BY total DESC", **own).rows == [("new",), ("paid",)]
+    assert run_with(view, "SELECT total, state FROM carts", **own).rows == []
+
+
+def test_an_alias_is_recorded():
+    class Account(pydantic.BaseModel):
+        balance: Decimal = pydantic.Field(validation_alias="credit")
+
+    view = written_by({"t": [Account]}, t={"old": {"credit": "50"}, "new": {"balance": "9"}})
+    assert rows_of(view, "SELECT key FROM t WHERE balance > 10") == [("old",)]
+
+
+def test_a_record_serves_an_emptied_table_and_a_name_in_another_case():
+    view = written_by({"orders": [Order], "carts": [Order]}, orders=ORDERS)
+
+    assert rows_of(view, LARGEST.upper()) == [("large",)]
+    assert run_query(view, "SELECT * FROM Carts").columns == ["key", "revision", "time", "total", "state"]
+    with pytest.raises(BadInput, match="no table"):
+        run_query(view, "SELECT * FROM cart")
+
+
+@pytest.mark.parametrize(
+    "record", [7, [1], {"total": 1}, {"total": {"kind": 2, "aliases": [], "default": 0}}]
+)
+def test_an_unreadable_record_counts_as_none(record):
+    view = written_by({}, orders=ORDERS, **{MODELS_TABLE: {"orders": record}})
+    assert rows_of(view, "SELECT total FROM orders") == [("250.00",), ("9.50",)]
+
+
+@pytest.mark.parametrize("unfit", ["n/a", "123456789012345678901"])
+def test_a_record_hides_no_row_that_does_not_fit(unfit):
+    Sale = make_dataclass("Sale", [("total", Decimal), ("tax", Decimal)])
+    rows = {"bad": {"total": unfit, "tax": "10"}, "good": {"total": "9.50", "tax": "9"}}
+    view = written_by({"t": [Sale]}, t=rows)
+
+    assert rows_of(view, "SELECT key FROM t WHERE total = ?", [unfit]) == [("bad",)]
+    # The other field stays a Decimal.
+    assert rows_of(view, "SELECT total FROM t ORDER BY tax") == [("9.50",), (unfit,)]
+    with pytest.raises(BadInput, match="Decimal"):
+        run_query(view, "SELECT SUM(total) FROM t")
+    assert rows_of(view, "SELECT SUM(total) FROM t WHERE key != 'bad'") == [(9.5,)]
+
+
+def test_a_default_that_only_the_model_can_compute_is_null_to_other_readers():
+    Ticket = make_dataclass("Ticket", [("id", UUID, field(default_factory=uuid4))])
+    view = written_by({"t": [Ticket]}, t={"new": Ticket(), "old": {}})
+    assert rows_of(view, "SELECT key FROM t WHERE id IS NULL") == [("old",)]
+
+
+# --- texts and durations ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("sql", "expected"),
+    [
+        ("SELECT key FROM t WHERE total = 7", [("a",)]),
+        ("SELECT key FROM t WHERE total > '10' ORDER BY total", [("c",), ("a",)]),
+        ("SELECT key FROM t WHERE CAST(total AS NUMERIC) > 9", [("c",)]),
+        ("SELECT key FROM (SELECT key, total * 1 AS total FROM t) WHERE total > 9", [("c",)]),
+        (
+            "WITH n(total) AS (SELECT COUNT(*) FROM t WHERE total != '') SELECT * FROM n WHERE total > 2",
+            [(3,)],
+        ),
+        ("SELECT t.key FROM t JOIN numbers n ON n.key = t.key WHERE n.total > 2 AND t.total = 7", [("a",)]),
+    ],
+)
+def test_a_str_is_a_text_column(sql, expected):
+    """Bug: the number 7 did not find the id "7"."""
+    rows = {"a": TextOrder("7"), "b": TextOrder("07"), "c": TextOrder("100")}
+    view = written_by({"t": [TextOrder]}, t=rows, numbers={"a": {"total": 3}})
+    assert rows_of(view, sql) == expected
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "SELECT key FROM t WHERE total > 9",
+        "SELECT key FROM t WHERE total BETWEEN 1 AND 9",
+        "SELECT key FROM (SELECT key, total AS price FROM t) WHERE 9 < price",
+        "SELECT 1 FROM t JOIN numbers n ON n.total = 3 WHERE t.total > 9",
+    ],
+)
+def test_a_str_is_not_compared_with_a_number_by_size(sql):
+    view = written_by({"t": [TextOrder]}, t={"a": TextOrder("100")}, numbers={"a": {"total": 3}})
+    with pytest.raises(BadInput, match="CAST"):
+        run_query(view, sql)
+
+
+def test_a_timedelta_counts_as_seconds():
+    """Bug: the sum of durations was 0, and 90 minutes were longer than 10 hours."""
+    Booking = make_dataclass("Booking", [("length", timedelta)])
+    lengths = {"short": timedelta(minutes=90), "long": timedelta(days=400), "back": timedelta(seconds=-0.5)}
+    rows = {key: Booking(length) for key, length in lengths.items()} | {"bad": {"length": "n/a"}}
+    view = written_by({"t": [Booking]}, t=rows)
+
+    assert rows_of(view, "SELECT SUM(length) FROM t") == [
+        (sum(lengths.values(), timedelta()).total_seconds(),)
+    ]
+    assert rows_of(view, "SELECT key FROM t ORDER BY length") == [("back",), ("short",), ("long",), ("bad",)]
+    assert rows_of(view, "SELECT length FROM t WHERE length IN (5400, 'n/a')") == [("n/a",), ("PT5400S",)]
+    for operator in "=>":
+        with pytest.raises(BadInput, match="seconds"):
+            run_query(view, f"SELECT key FROM t WHERE length {operator} 'PT5400S'")
+
+
+# --- nested times ----------------------------------------------------------------------------------
+
+EARLY, LATE, BETWEEN = "2024-01-15T12:00:00+05:00", "2024-01-15T09:00:00Z", "'2024-01-15T08:00:00Z'"
+"""As texts, EARLY is the greatest."""
+
+
+@dataclass
+class Step:
+    at: datetime
+    note: str
+    price: Decimal
+    following: "Step | None" = None
+
+
+class Stamp(TypedDict):
+    signed: datetime
+
+
+class Pair(NamedTuple):
+    first: datetime
+
+
+@dataclass
+class Parcel:
+    last: Step
+    steps: list[Step]
+    scans: list[datetime]
+    stamp: Stamp
+    pair: Pair
+    tags: list[str]
+
+
+def parcels():
+    """Return a view of the table "t", whose rows "early" and "late" have their time in each nested place."""
+    rows = {}
+    for key, time in (("early", EARLY), ("late", LATE)):
+        step = {"at": time, "note": time, "price": "1"}
+        rows[key] = {
+            "last": step,
+            "steps": [step],
+            "scans": [time],
+            "stamp": {"signed": time},
+            "pair": [time],
+            "tags": [key],
+        }
+    return written_by({"t": [Parcel]}, t=rows)
+
+
+@pytest.mark.parametrize(
+    "sql",
+    [
+        f"SELECT key FROM t WHERE last ->> 'at' > {BETWEEN}",
+        f"SELECT key FROM t WHERE {BETWEEN} < json_extract(t.steps, '$[0].at')",
+        f"SELECT key FROM t WHERE last ->> ?1 > {BETWEEN}",
+        f"SELECT key FROM t WHERE scans ->> 0 > {BETWEEN} AND json_extract(pair, '$[0]') > {BETWEEN}",
+        "SELECT key FROM t ORDER BY stamp ->> 'signed' DESC LIMIT 1",
+        "SELECT key FROM t WHERE last ->> 'at' = '2024-01-15 09:00'",
+        f"SELECT t.key FROM t, json_each(steps) s WHERE s.value ->> '$.at' > {BETWEEN}",
+        f"SELECT t.key FROM t, json_each(scans) s WHERE s.value > {BETWEEN}",
+        f"SELECT t.key FROM t, json_tree(steps) s WHERE s.key = 'at' AND atom > {BETWEEN}",
+        f"SELECT k FROM (SELECT key k, last ->> 'at' AS x FROM t) GROUP BY k HAVING MAX(x) > {BETWEEN}",
+        f"SELECT key FROM t WHERE (SELECT MAX(value) FROM json_each(scans)) > {BETWEEN}",
+        "WITH s(k, value) AS (SELECT t.key, value FROM t, json_each(scans)) SELECT k FROM s "
+        f"WHERE value > {BETWEEN}",
+        "SELECT t.key FROM t, json_each(tags) WHERE value = 'LATE' COLLATE NOCASE AND scans NOTNULL",
+        "SELECT key FROM t WHERE last ->> 'at' LIKE '%T09:00:00Z'",
+        f"SELECT key FROM t WHERE last ->> 'note' < '2024-01-15T10:00:00Z' AND last ->> 'at' != {BETWEEN}",
+    ],
+)
+def test_a_nested_time_compares_as_an_instant(sql):
+    """Bug: it compared as text, so that its offset decided."""
+    assert rows_of(parcels(), sql, ["at"] if "?" in sql else []) == [("late",)]
+
+
+def test_a_nested_time_is_selected_as_it_is_stored():
+    result = run_query(parcels(), "SELECT s.value, last ->> 'at' FROM t, json_each(scans) s ORDER BY 1")
+
+    assert result.columns == ["value", "last ->> 'at'"]
+    assert result.rows == [(EARLY, EARLY), (LATE, LATE)]
+    assert len(run_query(written_by({"t": [Parcel]}), "SELECT * FROM t").columns) == 3 + 6
