@@ -1,0 +1,167 @@
+"""A start outlasts an outage of its repository for `wait_s`, and a prompt restart needs no repository.
+
+The tests run in virtual time, with the application of simulated_app.py. If a start with `restore_if_missing`
+is refused, that application starts without the setting, and `overridden` has the refusal.
+"""
+
+import asyncio
+from random import Random
+
+import pytest
+
+from neumann.errors import Unavailable
+from neumann.node.lifecycle.admission import GLANCE_S
+from neumann.node.protection import writer_record
+from neumann.node.protection.writer_decision import POLL_S, SILENCE_S
+from tests.campaigns.instances.blocking import pause
+from tests.campaigns.instances.bucket import ROWS
+from tests.campaigns.instances.instance import Instance
+from tests.embedded.simulated_app import simulated
+
+pytestmark = pytest.mark.integration
+
+WAIT_S = 30.0
+"""The default of `open`."""
+OUTAGE_S = 20.0
+
+
+def start(app, machine):
+    return Instance(machine, app.bucket, Random(machine.name))
+
+
+def now_s():
+    return asyncio.get_running_loop().time()
+
+
+def plan_outage(link, *, at, is_hanging):
+    """Begin an outage of OUTAGE_S at the first request whose key contains `at`. Return when it has begun."""
+    began_s = []
+
+    def disturb(operation, key):
+        if at in key and not began_s:
+            began_s.append(now_s())
+        is_outage = bool(began_s) and now_s() < began_s[0] + OUTAGE_S
+        if is_outage and is_hanging:
+            pause(1000)
+        link.is_down = is_outage
+
+    link.on_request = disturb
+    return began_s
+
+
+@pytest.mark.parametrize(
+    ("directory", "at", "is_hanging"),
+    [
+        ("current", "", False),
+        ("current", "", True),
+        ("current", writer_record.KEY, False),
+        ("empty", "", False),
+        ("empty", "", True),
+        ("empty", writer_record.KEY, True),
+        pytest.param("outdated", "snapshots/", False, id="in the restore"),
+    ],
+)
+@simulated
+async def test_a_start_outlasts_a_short_outage(app, directory, at, is_hanging):
+    """Bug: an outage of 6 s refused the start."""
+    await app.run("first", machine=app.other)
+    await app.run("second")
+    machine = {"current": app.machine, "outdated": app.other, "empty": app.third}[directory]
+
+    instance = start(app, machine)
+    began_s = plan_outage(instance.link, at=at, is_hanging=is_hanging)
+
+    assert await instance.open() is None
+    assert began_s
+    assert instance.overridden is None
+    assert await instance.keys(ROWS) == {"first", "second"}
+
+
+@simulated
+async def test_a_start_gives_up_after_wait_s_and_logs_the_first_failure(app, caplog):
+    await app.run("first")
+    caplog.clear()
+    began_s = now_s()
+
+    instance = start(app, app.other)
+    instance.link.is_down = True
+
+    assert isinstance(await instance.open(), Unavailable)
+    assert WAIT_S <= now_s() - began_s < WAIT_S + 1
+    assert [record.name for record in caplog.records] == ["neumann.node.lifecycle.admission"]
+
+
+@pytest.mark.parametrize("is_empty", [False, True])
+@pytest.mark.parametrize("fault", ["denied", "missing"])
+@simulated
+async def test_what_is_no_outage_fails_at_once(app, fault, is_empty):
+    await app.run("first")
+    began_s = now_s()
+
+    instance = start(app, app.other if is_empty else app.machine)
+    if fault == "denied":
+        instance.link.denied.update(("get", "list"))
+    else:
+        app.bucket.objects.clear()
+
+    assert isinstance(await instance.open() or instance.overridden, Unavailable)
+    assert now_s() - began_s < GLANCE_S
+
+
+@simulated
+async def test_the_wait_for_a_record_that_cannot_be_replaced_ends(app, monkeypatch):
+    """Bug: `open` neither returned nor raised."""
+    await app.run("first")
+    monkeypatch.setattr(writer_record, "replace", lambda backend, old, record: False)
+    began_s = now_s()
+
+    assert isinstance(await start(app, app.other).open(), Unavailable)
+    assert now_s() - began_s < WAIT_S + SILENCE_S + POLL_S
+
+
+@pytest.mark.parametrize("is_unmounted", [False, True])
+@simulated
+async def test_prompt_restarts_need_no_repository(app, is_unmounted):
+    """Bug: a restart during a long outage stopped the application."""
+    instance = await app.open_idle("first")
+    objects = dict(app.bucket.objects)
+    if is_unmounted:
+        app.bucket.objects.clear()
+    instance.link.is_down = not is_unmounted
+
+    for end in ("close", "kill"):
+        await asyncio.sleep(2 * SILENCE_S)
+        if end == "close":
+            await instance.close()
+        instance.end()
+        instance = await app.open(f"after a {end}", is_down=not is_unmounted)
+        assert instance.overridden is None
+
+    app.bucket.objects.update(objects)
+    instance.link.is_down = False
+    assert await instance.wait_protected(30) is None
+    assert app.bucket.latest().rows == {"first", "after a close", "after a kill"}
+
+
+@pytest.mark.parametrize("reason", ["late", "released", "asked", "copy"])
+@simulated
+async def test_any_other_restart_needs_its_repository(app, reason):
+    """Each of these directories may have a successor."""
+    instance = await app.open_idle("first")
+    machine = app.machine
+    if reason == "released":
+        assert await instance.close() is None
+    elif reason == "asked":
+        newcomer = start(app, app.other)
+        await asyncio.sleep(2 * POLL_S)
+        newcomer.end()
+    instance.end()
+    if reason == "late":
+        await asyncio.sleep(SILENCE_S)
+    elif reason == "copy":
+        machine = app.other
+        machine.disk = app.machine.disk.fork()
+
+    restarted = await app.open(machine=machine, is_down=True)
+
+    assert isinstance(restarted.overridden, Unavailable)
