@@ -162,7 +162,9 @@ def test_a_directory_with_a_write_that_the_repository_lacks_is_kept():
     assert timeline_of("C") in refused.value.remedy
 
     # An operator can look at this side, and choose it.
-    with contextlib.suppress(Unavailable), neumann.sync.open("A", protect="repo") as db:
+    with pytest.raises(WrongHistory):
+        neumann.sync.open("A", protect="repo")
+    with neumann.sync.open("A") as db:
         assert keys(db) == ["a", "local"]
     retire(timeline_of("C"))
     assert run_on("A") == ["a", "local"]
@@ -206,8 +208,8 @@ def test_a_directory_is_kept_if_the_repository_has_lost_its_write_but_not_the_lo
     run_on("C")
     write_locally("B", "late")
     for _ in range(2):
-        with contextlib.suppress(Unavailable), neumann.sync.open("B", protect="repo"):
-            pass
+        with pytest.raises(WrongHistory):
+            neumann.sync.open("B", protect="repo")
     os.unlink("B/raft/rivals")  # as if it had not seen C
 
     # Delete the newest segment with a client's write, except for the last segment.
@@ -247,7 +249,9 @@ def test_a_stray_writer_beside_an_idle_store_replaces_nothing():
         pid = node_pid("B")
         os.kill(pid, signal.SIGKILL)
         wait_until(lambda: node_pid("B") not in (0, pid), "the node process is restarted")
-        assert keys(db) == ["a", "b"]
+        with pytest.raises(WrongHistory):
+            keys(db)
+        assert [row.key for row in db.scan("t", stale=True)] == ["a", "b"]
     assert decision("B") is CONFLICT
 
     # An operator can decide against B.

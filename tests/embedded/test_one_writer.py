@@ -1,4 +1,4 @@
-"""A repository has one writer: a start waits for the running instance, and a replaced one refuses writes.
+"""A repository has one writer: a start waits for the running instance, and a replaced one serves nothing.
 
 Most tests run in virtual time, with the application of simulated_app.py.
 """
@@ -13,13 +13,17 @@ from random import Random
 import pytest
 
 import neumann.sync
+from neumann.env.place import Place
 from neumann.errors import InUse, Unavailable, WrongHistory
+from neumann.node.protection import writer_record
 from neumann.node.protection.writer_decision import POLL_S, SILENCE_S
 from neumann.node.protection.writer_record import KEY
+from tests.campaigns.instances.blocking import pause
 from tests.campaigns.instances.bucket import ROWS
 from tests.campaigns.instances.instance import Instance
 from tests.embedded.simulated_app import simulated
 from tests.support.apps import node_pid
+from tests.support.memory_backend import MemoryBackend, Storage
 from tests.support.polling import wait_until
 from tests.support.repositories import created
 
@@ -32,6 +36,12 @@ def start(app, machine):
 
 def now_s():
     return asyncio.get_running_loop().time()
+
+
+def holder(app):
+    """Return the name of the machine that the writer record names."""
+    backend = MemoryBackend(app.bucket.location, Storage(app.bucket.objects), app.bucket.capabilities)
+    return writer_record.read(backend).record.host
 
 
 def without_record(app):
@@ -110,8 +120,8 @@ async def test_an_idle_store_does_not_rewrite_the_record(app):
 
 
 @simulated
-async def test_a_replaced_instance_refuses_writes_and_uploads_those_that_it_has_acknowledged(app):
-    """Bug: it kept acknowledging writes, although it knew of its successor."""
+async def test_a_replaced_instance_serves_nothing_and_uploads_the_writes_that_it_has_acknowledged(app):
+    """Bug: it kept acknowledging writes and serving old rows, although it knew of its successor."""
     old = await app.open_idle("first")
     old.link.is_down = True
     new = await app.open(machine=app.other)
@@ -122,12 +132,14 @@ async def test_a_replaced_instance_refuses_writes_and_uploads_those_that_it_has_
 
     with pytest.raises(WrongHistory):
         await old.put("late", 0)
+    with pytest.raises(WrongHistory):
+        await old.keys(ROWS)
     assert any(b"during the outage" in data for data in app.bucket.objects.values())
     await new.put("of the successor", 0)
 
 
 @simulated
-async def test_a_replaced_directory_refuses_writes_after_a_restart(app):
+async def test_a_replaced_directory_is_refused_at_each_restart(app):
     """Bug: it acknowledged writes that no restore of `latest` would have."""
     old = await app.open_idle("first")
     old.link.is_down = True
@@ -136,14 +148,14 @@ async def test_a_replaced_directory_refuses_writes_after_a_restart(app):
     await app.run("second", machine=app.other)
 
     for _ in range(2):
-        restarted = await app.open()
-        with pytest.raises(WrongHistory) as refused:
-            await restarted.put("late", 0)
-        await restarted.close()
+        restarted = start(app, app.machine)
+        refusal = await restarted.open()
+        assert isinstance(refusal, WrongHistory)
         restarted.end()
 
-    # One command retires the successor, and the other one follows it.
-    assert refused.value.remedy.count("neumann-admin timeline-retire") == 2
+    # Its last write is uploaded. One command retires the successor, and the other one follows it.
+    assert any(b"unsent" in data for data in app.bucket.objects.values())
+    assert refusal.remedy.count("neumann-admin timeline-retire") == 2
 
 
 @simulated
@@ -212,6 +224,60 @@ async def test_a_start_that_cannot_write_the_record_reports_why(app):
     assert await moved.wait_protected(3 * SILENCE_S) is None
 
 
+@pytest.mark.parametrize("is_hanging", [False, True])
+@simulated
+async def test_an_asked_instance_stops_serving_before_the_other_one_takes_over(app, is_hanging):
+    """Bug: it acknowledged writes beside its successor, although it had known of that one."""
+    old = await app.open_idle("first")
+    opening = asyncio.ensure_future(start(app, app.other).open())
+    await asyncio.sleep(SILENCE_S)
+
+    if is_hanging:
+        old.link.on_request = lambda operation, key: pause(100)
+    else:
+        old.link.is_down = True
+    while not old.is_replaced:
+        assert holder(app) == old.name
+        await asyncio.sleep(0.1)
+
+    assert await opening is None
+    with pytest.raises(Unavailable):
+        await old.put("late", 0)
+    with pytest.raises(Unavailable):
+        await old.keys(ROWS)
+
+
+@simulated
+async def test_an_asked_instance_serves_again_once_it_has_confirmed_its_record(app):
+    old = await app.open_idle("first")
+    new = start(app, app.other)
+    await asyncio.sleep(SILENCE_S)
+    new.end()
+    old.link.is_down = True
+    await asyncio.sleep(SILENCE_S)
+    assert old.is_replaced
+
+    old.link.is_down = False
+    await asyncio.sleep(2 * POLL_S)
+    await old.put("later", 0)
+
+    # The question is soon forgotten, so the next outage stops nothing.
+    await asyncio.sleep(SILENCE_S + POLL_S)
+    old.link.is_down = True
+    await asyncio.sleep(2 * SILENCE_S)
+    await old.put("in the outage", 0)
+
+
+@simulated
+async def test_a_directory_without_state_is_not_taken_for_the_holders(app, monkeypatch):
+    """Bug: in two sandboxes with the same boot id, device and inode, both instances acknowledged writes."""
+    monkeypatch.setattr(Instance, "place", lambda self, data_dir: Place("localhost", "localhost 10 107"))
+    old = await app.open_idle("first")
+
+    assert isinstance(await start(app, app.other).open(), InUse)
+    await old.put("later", 0)
+
+
 # --- real processes --------------------------------------------------------------------------------------
 
 
@@ -228,13 +294,14 @@ def running(directory, repository):
             db.close()
 
 
-def test_a_frozen_instance_refuses_its_next_write_only_if_it_has_a_successor(tmp_path):
-    """Bug: it acknowledged writes before it had noticed its successor."""
+def test_a_frozen_instance_stops_serving_only_if_it_has_a_successor(tmp_path):
+    """Bug: it acknowledged writes before it had noticed its successor, and then served old rows."""
     repository = created(tmp_path / "repo")
     with (
         running(tmp_path / "replaced", repository) as replaced,
         running(tmp_path / "alone", created(tmp_path / "other")) as alone,
     ):
+        replaced.get("t", "replaced")  # This fills the row cache.
         pids = [node_pid(tmp_path / name) for name in ("replaced", "alone")]
         for pid in pids:
             os.kill(pid, signal.SIGSTOP)
@@ -247,7 +314,14 @@ def test_a_frozen_instance_refuses_its_next_write_only_if_it_has_a_successor(tmp
 
         with pytest.raises(WrongHistory):
             replaced.put("t", "late", 1)
+        with pytest.raises(WrongHistory):
+            replaced.get("t", "replaced")
+        with pytest.raises((Unavailable, WrongHistory)):
+            replaced.ready(wait_s=0.1)
+        assert replaced.get("t", "replaced", stale=True).value == 1
+
         alone.put("t", "late", 1)
+        alone.ready()
 
 
 def test_an_instance_refuses_writes_once_it_has_seen_a_rollback(tmp_path):

@@ -9,8 +9,12 @@ import shutil
 import pytest
 
 import neumann
-from neumann.errors import RefusedByState, Unavailable
+from neumann.backends.router import Backends
+from neumann.env.disk import RealDisk
+from neumann.errors import RefusedByState, Unavailable, WrongHistory
+from neumann.node.protection import writer_record
 from tests.support.cluster import BIN, Cluster, must, run
+from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
 
@@ -67,3 +71,20 @@ def test_a_server_starts_without_its_repository_unless_it_has_restore_if_missing
     cluster.start()
     assert server.must_request("GET", "/kv/t/balance") == 100
     (tmp_path / "unmounted").rename(tmp_path / "repo")  # The stop would wait for it.
+
+
+def test_a_replaced_server_fails_every_health_check(cluster, tmp_path):
+    """Bug: it refused all writes but looked healthy, so no platform restarted it after its successor died."""
+    server = cluster["n1"]
+    cluster.start()
+
+    # Another instance takes the record, and dies.
+    backend = Backends(RealDisk()).repository(str(tmp_path / "repo"), "")
+    reading = writer_record.read(backend)
+    assert writer_record.replace(backend, reading, writer_record.Record(reading.record.number + 1, "other"))
+
+    wait_until(lambda: server.request("GET", "/health/live")[0] == 503, "the server has noticed that")
+    for route in ("/health", "/health/ready", "/health/ready?serving=true"):
+        assert server.request("GET", route)[0] == 503, route
+    assert server.request("GET", "/kv/t/balance")[0] == WrongHistory.http_status
+    assert server.must_request("GET", "/kv/t/balance?stale=true") == 100
