@@ -15,6 +15,7 @@ copy.py       copies a repository to a second location; copy_selection.py choose
 copy_lag.py   finds the oldest write that no copy has
 standing.py   what a restore of `latest` would do with a running cluster's timeline
 directory_verdict.py  whether an embedded node keeps its data directory, or replaces it with `latest`
+readers.py            the timelines of instances that have only read, and so outdate no directory
 
 retention/       the retention policy
 restore/         plans and executes a restore, with the next three packages

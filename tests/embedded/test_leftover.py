@@ -17,6 +17,7 @@ Any other name is a new directory.
 import contextlib
 import os
 import shlex
+import re
 import shutil
 import signal
 import subprocess
@@ -192,6 +193,57 @@ def test_an_outdated_directory_is_refused_with_protect_alone(name):
         neumann.sync.open(name, protect="repo")
 
     assert run_on(name) == ["a", "b"]
+
+
+def start_with_protect_alone(name, *rows):
+    """Open the store with `protect` alone, write these rows, close it, and return all its keys."""
+    with neumann.sync.open(name, protect="repo") as db:
+        for key in rows:
+            db.put("t", key, 1)
+        return keys(db)
+
+
+def test_readers_that_have_closed_do_not_make_a_directory_outdated():
+    """Bug: after a copy had read one row, production was refused."""
+    run_on("reader")
+    run_on("second reader")
+
+    assert start_with_protect_alone("B", "later") == ["a", "b", "later"]
+    assert not os.path.exists("B/aside")
+    with neumann.Repository("repo").open_at(until="latest") as latest:
+        assert keys(latest) == ["a", "b", "later"]
+    assert decision("reader") is DirectoryVerdict.OUTDATED
+
+    # Nobody has discarded the writes that the directory of a retired reader takes afterwards.
+    write_locally("reader", "local")
+    with pytest.raises(RefusedByState):
+        decision("reader")
+
+
+@pytest.mark.release("procedures")
+def test_a_reader_that_was_killed_makes_a_directory_outdated():
+    """The copy of the repository is what a kill leaves. An earlier run of that reader has closed."""
+    run_on("reader")
+    with open_store("reader") as db:
+        db.wait_protected()
+        with frozen("reader", "repo"):
+            copy("repo", "at the kill")
+    shutil.rmtree("repo")
+    os.rename("at the kill", "repo")
+
+    with pytest.raises(RefusedByState):
+        start_with_protect_alone("B")
+
+
+def test_the_refusal_of_an_outdated_directory_prints_the_command_that_keeps_it():
+    """Bug: it printed only the restore, which discards the directory."""
+    with pytest.raises(RefusedByState) as refused:
+        start_with_protect_alone("A")
+
+    keep, _restore = re.findall(r"neumann-admin [^;]*", refused.value.remedy)
+    subprocess.run(["bash", "-c", f"PATH={os.path.dirname(sys.executable)}:$PATH; {keep}"], check=True)
+
+    assert start_with_protect_alone("A") == ["a"]
 
 
 def test_a_corrupt_record_of_rivals_is_refused_until_it_is_deleted():

@@ -4,7 +4,8 @@
    no other instance.
 2. Wait for the writer record (protection/one_writer.py). If another directory had it, compare again.
 3. In an embedded store with `restore_if_missing`, restore `latest` over an outdated or empty directory. A
-   server refuses an outdated one, and its running node restores an empty one (starter.py).
+   server refuses an outdated one, and its running node restores an empty one (starter.py). A directory
+   that only readers have followed is not refused: their timelines are retired (backup/readers.py).
 
 With `restore_if_missing`, only a directory that is shown to be current starts, unless it continues a run that
 has just held the record. With `protect` alone, only a directory that is shown to be outdated is refused, so
@@ -140,7 +141,10 @@ class Admission:
         if writer.follows_another:  # That instance may have written until it let go.
             verdict = await self.judge()
 
-        if verdict is DirectoryVerdict.EMPTY:
+        if verdict is DirectoryVerdict.ONLY_READ:
+            retire = partial(leftover.retire_readers, config=self._config)
+            await outlast(self._clock, self._wait_s, lambda _: in_thread(self._files, retire))
+        elif verdict is DirectoryVerdict.EMPTY:
             await in_thread(self._files, partial(leftover.set_aside, root=self._config.node.data_dir))
             await self._restore(writer, "empty")
         elif verdict is DirectoryVerdict.OLD_IMAGE:
@@ -151,7 +155,7 @@ class Admission:
     # --- the comparison --------------------------------------------------------------------------
 
     async def judge(self, *, resumes: bool = False) -> DirectoryVerdict | None:
-        """Return KEPT, or why the directory is replaced. Raises if it may neither start nor be replaced.
+        """Return KEPT, ONLY_READ, or why the directory is replaced. Raises if it is refused.
 
         Returns None if it starts although the repository could not be read. A start that `resumes` a run
         (holder_note.py) may do so even with `restore_if_missing`.
@@ -182,9 +186,6 @@ class Admission:
                 f"{root} holds an empty store without peers, and {config.backup.protect} has backups",
                 remedy=f"stop what has opened it without peers, delete {root}, and open the store again",
             )
-        if not self._may_replace:
-            is_embedded = bool(config.node_flags.socket_dir)  # A server never replaces its directory.
-            raise leftover.outdated(config, verdict, may_be_replaced=is_embedded)
         return verdict
 
     async def _compare(self, deadline: Deadline) -> DirectoryVerdict:
@@ -192,7 +193,9 @@ class Admission:
         config = self._config
         try:
             return await unless_silent(
-                self._files, lambda env, own: leftover.compare(env, config, own), deadline
+                self._files,
+                lambda env, own: leftover.compare(env, config, own, may_replace=self._may_replace),
+                deadline,
             )
         except TimeoutError as silence:
             describe = partial(leftover.uncompared, config=config, cause=str(silence))

@@ -1,0 +1,56 @@
+"""Recognizes the timelines of readers, which do not make a data directory outdated.
+
+A *reader* is an instance that restored `latest`, took no write, and closed. Its timeline is then `latest`,
+although it has the rows of its parent. So the parent's directory retires it before it continues.
+
+An instance that was killed is no reader, because it may have writes that it has not uploaded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from neumann.backup.archive import timelines
+from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.writes import Span, Writes, last_index, writes_in
+from neumann.backup.files import retire
+from neumann.backup.files.probe_cache import ProbeCache
+from neumann.backup.files.repository import RepositoryFiles
+from neumann.format.history import History
+from neumann.format.ids import Timeline
+
+_REASON = "because it was only read"
+
+
+def readers_since(
+    repository: RepositoryFiles, archive: Catalog, history: History, end: int
+) -> list[Timeline]:
+    """Return the timelines that keep `latest` from meaning a directory, if all are readers', and else [].
+
+    The directory has this `history`, and its log ends at the index `end`.
+    """
+    if history.timeline in archive.retired or last_index(archive, history.timeline) > end:
+        return []
+
+    def is_reader(timeline: Timeline) -> bool:
+        other = archive.histories[timeline]
+        if not timelines.has_all_writes(archive, history, other):
+            return False
+
+        # A run after the recorded close has logged its election, and so has moved the end of the log.
+        closed_index = ProbeCache.read(repository, timeline).closed_index
+        is_closed = 0 < closed_index == last_index(archive, timeline)
+        return is_closed and writes_in(archive, Span(timeline, other.base.index, closed_index)) is Writes.NONE
+
+    later = timelines.competitors(archive, history.timeline)
+    return later if all(map(is_reader, reversed(later))) else []
+
+
+def retire_readers(repository: RepositoryFiles, readers: Sequence[Timeline], now_ns: int) -> None:
+    """Retire these timelines, and record that no operator has decided that."""
+    retire.retire(repository, list(map(str, readers)), now_ns, reason=_REASON)
+
+
+def is_retired_as_reader(repository: RepositoryFiles, timeline: Timeline) -> bool:
+    """Return whether `retire_readers` has retired the timeline. Nobody has then discarded any later write."""
+    return retire.has_reason(repository, timeline, _REASON)
