@@ -16,8 +16,8 @@ Any other name is a new directory.
 
 import contextlib
 import os
-import shlex
 import re
+import shlex
 import shutil
 import signal
 import subprocess
