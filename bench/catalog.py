@@ -64,6 +64,7 @@ GROUPS = {
         "store_size",
         "aged_repository",
         "many_starts",
+        "rollout",
         "undo",
         "busy_store",
         "litestream",

@@ -40,6 +40,12 @@ async def status():
     return dict(await db.status())
 """
 
+# The Flask example for `--preload`, whose workers inherit the open store.
+PRELOADED = """
+from flask_service import app, opened
+opened.result()
+"""
+
 
 class Load:
     """Adds unique items to a few carts. It never repeats a request, so a duplicate is the store's fault."""
@@ -169,7 +175,9 @@ def test_three_fastapi_instances_with_tls_and_s3(tmp_path, monkeypatch):
     [pytest.param("--preload", id="preload"), pytest.param("", marks=pytest.mark.release, id="no preload")],
 )
 def test_flask_under_gunicorn_without_a_volume(tmp_path, preload):
-    command = f"gunicorn {preload} --workers 3 --max-requests 30 --bind 127.0.0.1:{{port}} flask_service:app"
+    (tmp_path / "preloaded.py").write_text(PRELOADED)
+    module = "preloaded" if preload else "flask_service"
+    command = f"gunicorn {preload} --workers 3 --max-requests 30 --bind 127.0.0.1:{{port}} {module}:app"
     environ = {"BACKUPS": str(created(tmp_path / "backups")), "HOME": str(tmp_path)}
     with Instance(tmp_path / "data", command, environ) as app:
         app.start()

@@ -1,23 +1,57 @@
 """Shopping carts in a Flask application that needs no persistent volume.
 
-The store is backed up continuously, and an empty directory is restored from the backups. A second instance
-waits for the first to close the store, so deploy with a strategy such as Kubernetes' `Recreate`.
+The store is backed up continuously, and an empty directory is restored from the backups. In a rolling
+deployment, the new instance reports ready while it waits for the old one, and holds its requests until then.
 
     export DATA_DIR=data BACKUPS=s3://backups/carts
     neumann-admin repo-create --repo $BACKUPS    # only before the first start
-    gunicorn --preload --workers 4 flask_service:app
+    gunicorn --workers 2 --threads 32 flask_service:app
+
+Each held request takes a thread, so allow enough of them. Leave out --preload, because a thread does not
+survive a fork.
 """
 
 import os
+import threading
+from concurrent.futures import Future
 
 from flask import Flask
 
 import neumann.sync
 from neumann.errors import NeumannError, OutcomeUnknown, Paused, TooLarge, Unavailable
 
-# With --preload this runs once, and the workers inherit the store. gunicorn's exit closes it.
-db = neumann.sync.open(os.environ["DATA_DIR"], protect=os.environ["BACKUPS"], restore_if_missing=True)
+HOLD_S = 20  # how long a request waits for the store to open
+
 app = Flask(__name__)
+opened: Future[neumann.sync.Store] = Future()
+found_predecessor = threading.Event()
+
+
+def open_store() -> None:
+    """Runs in a thread, so that /ready responds in the meantime. The worker's exit closes the store."""
+    try:
+        store = neumann.sync.open(
+            os.environ["DATA_DIR"],
+            protect=os.environ["BACKUPS"],
+            restore_if_missing=True,
+            wait_s=300,  # long enough for the platform to stop the old instance
+            on_in_use=found_predecessor.set,
+        )
+        opened.set_result(store)
+    except Exception:
+        if threading.main_thread().is_alive():  # Otherwise, the worker's exit has interrupted `open`.
+            app.logger.exception("the store could not be opened")
+            os._exit(3)  # For this code, gunicorn stops instead of starting another worker.
+
+
+threading.Thread(target=open_store, daemon=True).start()
+
+
+def db() -> neumann.sync.Store:
+    try:
+        return opened.result(HOLD_S)
+    except TimeoutError:
+        raise Unavailable("the store is not open yet") from None
 
 
 @app.errorhandler(Unavailable)
@@ -34,15 +68,20 @@ def store_error(error: NeumannError) -> tuple[dict[str, str], int]:
 
 @app.post("/carts/<name>/<item>")
 def add_item(name: str, item: str) -> list[str]:
-    return db.update("carts", name, lambda items: [*(items or []), item])
+    return db().update("carts", name, lambda items: [*(items or []), item])
 
 
 @app.get("/carts")
 def carts() -> dict[str, list[str]]:
-    return {row.key: row.value for row in db.scan("carts")}
+    return {row.key: row.value for row in db().scan("carts")}
 
 
 @app.get("/ready")
-def ready() -> tuple[dict[str, str], int]:
-    verdict = db.status().verdict
-    return {"verdict": verdict}, 503 if verdict == "DOWN" else 200
+def ready() -> dict[str, str]:
+    """The platform stops the old instance when this succeeds, which it never does with a wrong key."""
+    if opened.done():
+        db().ready(wait_s=1)
+        return {"store": "open"}
+    if found_predecessor.is_set():
+        return {"store": "waiting"}
+    raise Unavailable("the store is not open yet")

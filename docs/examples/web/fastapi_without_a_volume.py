@@ -1,0 +1,98 @@
+"""Shopping carts in a FastAPI service that needs no persistent volume.
+
+The store is backed up continuously, and an empty directory is restored from the backups. In a rolling
+deployment, the new instance reports ready while it waits for the old one, and holds its requests until then.
+
+    export DATA_DIR=data BACKUPS=s3://backups/carts
+    neumann-admin repo-create --repo $BACKUPS    # only before the first start
+    uvicorn fastapi_without_a_volume:app
+"""
+
+import asyncio
+import logging
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from fastapi import Depends, FastAPI, Request
+from fastapi.responses import JSONResponse
+
+import neumann
+from neumann.errors import NeumannError, OutcomeUnknown, Paused, TooLarge, Unavailable
+
+HOLD_S = 20  # how long a request waits for the store to open
+
+opened = asyncio.Event()
+found_predecessor = asyncio.Event()
+db = neumann.open(
+    os.environ["DATA_DIR"],
+    protect=os.environ["BACKUPS"],
+    restore_if_missing=True,
+    wait_s=300,  # long enough for the platform to stop the old instance
+    on_in_use=found_predecessor.set,
+)
+
+
+async def open_store() -> None:
+    try:
+        await db
+    except Exception:
+        logging.getLogger(__name__).exception("the store could not be opened")
+        os._exit(3)
+    opened.set()
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+    """Opens the store in a task, so that /ready responds in the meantime.
+
+    It is closed here, because uvicorn ends a worker by raising SIGTERM again, so atexit does not run.
+    """
+    opening = asyncio.create_task(open_store())
+    yield
+    opening.cancel()
+    await asyncio.wait([opening])
+    await db.close()
+
+
+async def wait_until_open() -> None:
+    try:
+        await asyncio.wait_for(opened.wait(), HOLD_S)
+    except TimeoutError:
+        raise Unavailable("the store is not open yet") from None
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+@app.exception_handler(Unavailable)
+@app.exception_handler(Paused)
+@app.exception_handler(OutcomeUnknown)
+@app.exception_handler(TooLarge)
+async def store_error(request: Request, error: NeumannError) -> JSONResponse:
+    """503 means that nothing was written, and 504 that the outcome is unknown.
+
+    Any other error is a bug or needs an operator, so the framework logs it, and responds with 500.
+    """
+    return JSONResponse({"error": str(error)}, error.http_status)
+
+
+@app.post("/carts/{name}/{item}", dependencies=[Depends(wait_until_open)])
+async def add_item(name: str, item: str) -> list[str]:
+    return await db.update("carts", name, lambda items: [*(items or []), item])
+
+
+@app.get("/carts", dependencies=[Depends(wait_until_open)])
+async def carts() -> dict[str, list[str]]:
+    return {row.key: row.value async for row in db.scan("carts")}
+
+
+@app.get("/ready")
+async def ready() -> dict[str, str]:
+    """The platform stops the old instance when this succeeds, which it never does with a wrong key."""
+    if opened.is_set():
+        await db.ready(wait_s=1)
+        return {"store": "open"}
+    if found_predecessor.is_set():
+        return {"store": "waiting"}
+    raise Unavailable("the store is not open yet")
