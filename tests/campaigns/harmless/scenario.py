@@ -2,18 +2,21 @@
 
 import asyncio
 import itertools
+from dataclasses import replace
 from random import Random
 
 from neumann.backup.verify import CHECKSUMS, FULL_DRILL
 from neumann.errors import NeumannError
+from neumann.format.status import Status
 from tests.campaigns.harmless.outages import Outages
 from tests.campaigns.instances.bucket import ROWS
 from tests.campaigns.instances.checker import require
 from tests.campaigns.instances.instance import Instance
 from tests.campaigns.instances.scenario import simulation
-from tests.campaigns.instances.world import PROBE_S, World
+from tests.campaigns.instances.world import DAY_S, PROBE_S, World
 
 EPISODES = 6
+_OVERLAP_S_MAX = 12.0
 _BECOMES_SAFE_S = 4 * PROBE_S
 """A step that has failed in an outage is repeated after at most a minute."""
 
@@ -38,6 +41,9 @@ class Scenario:
     def __init__(self, loop, seed):
         self.random = Random(seed)
         self.world = World(loop, self.random, seed)
+        for machine in self.world.machines:  # Without automatic backups, a drill would have nothing to test.
+            backup = replace(machine.config.backup, backup_every=machine.config.backup.backup_every or DAY_S)
+            machine.config = replace(machine.config, backup=backup)
         self.outages = Outages(self.world, Random(f"outages {seed}"))
         self.restores = seed % 4 != 3
         self.acknowledged = set()
@@ -102,10 +108,12 @@ class Scenario:
         await self.serve_from(self.start(self.other_machine()))
 
     async def deploy_with_overlap(self):
-        """Start the new instance, while the old one keeps writing for a while."""
+        """Start the new instance, and keep writing on the old one until the new one has reported ready."""
         await self.outages.wait_for_end()
         new = self.start(self.other_machine())
-        for _ in range(self.random.randint(0, 10)):
+        stops_s = self.world.loop.time() + self.random.uniform(0, _OVERLAP_S_MAX)
+        while self.world.loop.time() < stops_s or not new.has_met_holder:
+            require(self.world.loop.time() < stops_s + _OVERLAP_S_MAX, "stalled rollout", new.name)
             await asyncio.sleep(2 * self.random.random())
             await self.write()
 
@@ -200,9 +208,13 @@ class Scenario:
         require(not lost, "lost", f"{where} lacks {sorted(lost)}")
 
     async def require_safe(self):
+        """Wait until the store is SAFE, and has a verified backup."""
         deadline_s = self.world.loop.time() + _BECOMES_SAFE_S
-        while (status := await self.instance.status())["verdict"] != "SAFE":
-            require(self.world.loop.time() < deadline_s, "not safe", status["protection"]["problems"])
+        while True:
+            status = Status(await self.instance.status())
+            if status.verdict == "SAFE" and status.protection.last_verification:
+                return
+            require(self.world.loop.time() < deadline_s, "not safe", status.protection)
             await asyncio.sleep(5)
 
     def check_repository(self):
