@@ -19,7 +19,7 @@ from tests.embedded.web_instance import Instance
 from tests.support.polling import wait_until
 
 SERVICES = {
-    "flask": "gunicorn --workers 2 --threads 32 --log-level warning --bind 127.0.0.1:{port} flask_service:app",
+    "flask": "gunicorn --workers 2 --threads 32 --log-level warning -b 127.0.0.1:{port} flask_service:app",
     "fastapi": "uvicorn fastapi_without_a_volume:app --port {port} --log-level warning",
 }
 CLIENTS = 8
