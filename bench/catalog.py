@@ -40,6 +40,7 @@ GROUPS = {
         "lock",
         "failover",
         "distant",
+        "counter",
     ),
     "a shared store, compared with sqlite3 and others": (
         "shared",

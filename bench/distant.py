@@ -16,7 +16,8 @@ import base64
 import random
 import statistics
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -74,6 +75,23 @@ def measure(stage: Stage) -> Measured:
 
     `stage` has the options of the run. Figures are grouped by side: OURS is neumann, THEIRS the peer.
     """
+    rounds: list[dict[str, dict[str, float]]] = []
+    with distant_sides(stage, "distant") as (sides, links):
+        for number in range(1, stage.rounds + 1):
+            rounds.append(_measure_round(sides, links, stage))
+            print_round("distant", number, stage.rounds, rounds[-1])
+
+    meanings = {
+        f"at_{ms}_{name}_ratio": f"against etcd at {ms} ms, {meaning}"
+        for ms in _ROUND_TRIPS_MS
+        for name, meaning in _OPERATIONS.items()
+    }
+    return Measured.of_ratios("distant", meanings, rounds, Etcd.name)
+
+
+@contextmanager
+def distant_sides(stage: Stage, name: str) -> Iterator[tuple[dict[str, Side], Links]]:
+    """Start the clusters as `both_sides` does, and yield them with the relays between their nodes."""
     links = Links()
 
     class DistantNeumann(Neumann):
@@ -85,18 +103,8 @@ def measure(stage: Stage) -> Measured:
         def _advertised(self, port: int) -> str:
             return links.add(port)
 
-    rounds: list[dict[str, dict[str, float]]] = []
-    with links, both_sides(stage, "distant", DistantEtcd, DistantNeumann) as sides:
-        for number in range(1, stage.rounds + 1):
-            rounds.append(_measure_round(sides, links, stage))
-            print_round("distant", number, stage.rounds, rounds[-1])
-
-    meanings = {
-        f"at_{ms}_{name}_ratio": f"against etcd at {ms} ms, {meaning}"
-        for ms in _ROUND_TRIPS_MS
-        for name, meaning in _OPERATIONS.items()
-    }
-    return Measured.of_ratios("distant", meanings, rounds, Etcd.name)
+    with links, both_sides(stage, name, DistantEtcd, DistantNeumann) as sides:
+        yield sides, links
 
 
 def _measure_round(sides: dict[str, Side], links: Links, stage: Stage) -> dict[str, dict[str, float]]:
