@@ -36,7 +36,7 @@ Step = tuple[Any, ...]
 
 @dataclass
 class Call:
-    """One `transact`. `begun` and `ended` are the committed indexes at its start and its end."""
+    """One `transact` or `update`. `begun` and `ended` are the committed indexes at its start and its end."""
 
     name: str
     begun: int

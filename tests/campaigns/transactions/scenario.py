@@ -41,7 +41,7 @@ NESTING_SEEDS = range(7, 2**63, 8)
 GETTING_SEEDS = range(3, 2**63, 8)
 """These seeds read only single rows. A scan would validate the run, and so hide an outdated get."""
 EVENTS = (
-    *("committed", "read", "conflicts", "cancelled", "increments"),
+    *("committed", "read", "conflicts", "cancelled", "increments", "updates"),
     *("completed jobs", "failed jobs", "lost leases"),
     *("broken connection", "crash", "partition", "transfer", "installed"),
     *("find", "count", "one_of", "view.get", "view.scan", "view.find", "lost views", "stale gets"),
@@ -102,7 +102,12 @@ async def _script(world: World, nests_ranges: bool, only_gets: bool) -> None:
     queueing = workload.queueing
 
     # Five clients run transactions and two run plain operations, until the faults end. Two more take jobs.
-    plain_operations = (*[workload.write] * 4, *[workload.increment] * 2, queueing.put)
+    plain_operations = (
+        *[workload.write] * 4,
+        *[workload.increment] * 2,
+        *[workload.update] * 2,
+        queueing.put,
+    )
     roles = [(workload.transact,)] * 5 + [plain_operations] * 2
     async with asyncio.TaskGroup() as group:
         clients = [

@@ -17,6 +17,7 @@ from dataclasses import replace
 import pytest
 
 from neumann.client.transactions.attempt import Attempt, Found
+from neumann.client.writes import Update
 from neumann.errors import ConditionFailed
 from neumann.format.one_of import NO_PREFIXES
 from neumann.node.replica.changes.ranges import Ranges
@@ -125,6 +126,15 @@ def trust_stale_gets(monkeypatch):
     monkeypatch.setattr(Attempt, "_are_current", lambda self, rows: True)
 
 
+def trust_the_stale_read_of_an_update(monkeypatch):
+    """An update raises the exception or the refusal that an outdated row has caused."""
+
+    async def never(self):
+        return False
+
+    monkeypatch.setattr(Update, "was_outdated", never)
+
+
 # Only seeds with a special kind of reads find these bugs reliably.
 SEEDS_BY_BUG = {
     skip_the_round_of_the_first_get: scenario.GETTING_SEEDS[:50],
@@ -146,6 +156,7 @@ SEEDS_BY_BUG = {
         (trust_missing_history, "not serializable"),
         (skip_the_round_of_the_first_get, "not serializable"),
         (trust_stale_gets, "not serializable"),
+        (trust_the_stale_read_of_an_update, "not serializable"),
         # If the second run only reads, its caller is told that nothing was written.
         (trust_refusal_of_resent_commit, "applied twice|read; log"),
     ],

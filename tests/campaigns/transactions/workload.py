@@ -1,4 +1,4 @@
-"""The operations of the clients in scenario.py: random transactions, plain writes and increments.
+"""The operations of the clients in scenario.py: random transactions, plain writes, updates and increments.
 
 They contend for nine rows, "a0" to "c2". The letter is the row's *group*, and each value has a color and a
 rank for queries. Each run of a transaction's function is an *attempt*. Its reads and writes are recorded as
@@ -13,7 +13,7 @@ from contextlib import suppress
 from random import Random
 
 from neumann import Row, Transaction, one_of
-from neumann.errors import OutcomeUnknown, Unavailable
+from neumann.errors import BadInput, OutcomeUnknown, Unavailable
 from tests.campaigns.transactions.checker import (
     COMMITS,
     COUNTERS,
@@ -88,6 +88,29 @@ class Workload:
         self._increments_begun += 1
         self._increments.append(await db.increment(COUNTERS, "hits"))
         self._world.counts["increments"] += 1
+
+    async def update(self, db: SimClient) -> None:
+        """Run an `update` that changes no value, and record in `calls` what its outcome rests on.
+
+        Its function raises, or returns what it got. That is refused for a missing row.
+        """
+        world = self._world
+        key = _key(db.random, db.random.choice(_GROUPS))
+        raises = db.random.random() < 0.5
+        call = Call(f"{db.name}-{len(self.calls)}", world.committed.last.index)
+        self.calls.append(call)
+
+        def keep(value: object) -> object:
+            call.attempts.append([("value", key, value)])
+            if raises:
+                raise _Abort
+            return value
+
+        with suppress(_Abort, BadInput):
+            await db.update(ROWS, key, keep)
+        call.outcome = "read"
+        call.ended = world.committed.last.index
+        world.counts["updates"] += 1
 
     async def transact(self, db: SimClient) -> None:
         """Run a random transaction that commits, only reads or raises, and record it in `calls`."""
