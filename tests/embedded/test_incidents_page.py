@@ -1,4 +1,4 @@
-"""Each row of "When something goes wrong" in docs/guides/embedding.md ends its incident, as printed.
+"""Each row of "An embedded store" in docs/runbook.md ends its incident, as printed.
 
 The rows run in an environment without the packages of the command line, and with a directory in place of S3.
 After each, the application writes once more and loses its disk. Its next start must have every row.
@@ -23,8 +23,8 @@ from tests.support.pages import DOCS, blocks
 
 pytestmark = pytest.mark.integration
 
-PAGE = DOCS / "guides/embedding.md"
-SECTION = "When something goes wrong"
+PAGE = DOCS / "runbook.md"
+SECTION = "An embedded store"
 BEFORE_MIGRATION = {"old": 1}
 ALL_ROWS = {**BEFORE_MIGRATION, "migrated": 2}
 
