@@ -8,13 +8,15 @@ field around it, and at the items of a list of times. The result of a function g
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
 
 from neumann.storage.query.columns import fold, fold_of
 from neumann.storage.query.instants import COLLATE
 from neumann.storage.query.modeled import NESTED_TIME, ModeledFields
+from neumann.storage.query.scopes import COMPUTED, Scopes
 from neumann.storage.query.spelling import name_of, names_in, words_of
+from neumann.storage.query.usage import Bindings
 
 _EXTRACTING = ("json_extract", "jsonb_extract")
 _ITERATING = ("json_each", "json_tree")
@@ -26,7 +28,7 @@ _BEFORE_AN_ITEM = frozenset(
 _ITEM_HEADER = re.compile(rf"""(?:\w+\.)?["`]?(value|atom)["`]?{re.escape(COLLATE)}""", re.IGNORECASE)
 
 
-def collate(sql: str, modeled: ModeledFields) -> str:
+def collate(sql: str, bindings: Bindings, modeled: ModeledFields) -> str:
     """Insert COLLATE wherever the statement extracts a nested time from a field that it names."""
     nested = [
         name.rpartition(".")
@@ -43,7 +45,10 @@ def collate(sql: str, modeled: ModeledFields) -> str:
 
     words = [*(word for word, _ in words_of(sql)), *[""] * 4]  # The padding makes bounds checks needless.
     ends = [end for _, end in words_of(sql)]
-    may_list_times = not spelled.isdisjoint(_ITERATING) and any(_has_label(word, labels) for word in words)
+    values = bindings.values() if isinstance(bindings, Mapping) else bindings
+    has_bound_label = any(isinstance(value, str) and _has_label(value, labels) for value in values)
+    has_label = has_bound_label or any(_has_label(word, labels) for word in words)
+    item_ends = _ends_of_items(sql, modeled) if has_label and not spelled.isdisjoint(_ITERATING) else set()
 
     offsets = []
     functions = [""]  # the word before each open parenthesis
@@ -54,12 +59,12 @@ def collate(sql: str, modeled: ModeledFields) -> str:
             functions.pop()
         elif _is_path(words, at, functions[-1]):
             is_parameter = word.startswith(("?", ":", "@", "$"))
-            if is_parameter or _has_label(word, labels):
+            if has_bound_label if is_parameter else _has_label(word, labels):
                 offsets.append(ends[_last_of_parameter(words, at)])
         elif _is_document(words, at, functions[-1]):
             if name_of(word) in labels:  # a field that is itself a list or a dict of times
                 offsets.append(ends[at])
-        elif may_list_times and _is_item(words, at, functions[-1]):
+        elif ends[at] in item_ends and _is_compared_as_it_is(words, at, functions[-1]):
             offsets.append(ends[at])
     return COLLATE.join(sql[start:end] for start, end in pairwise([0, *offsets, len(sql)]))
 
@@ -68,6 +73,13 @@ def header(text: str) -> str:
     """Return the header that a result column has without `collate`, which makes `i.value` an expression."""
     item = _ITEM_HEADER.fullmatch(text) if text.endswith(COLLATE) else None
     return fold(item[1]) if item else text
+
+
+def _ends_of_items(sql: str, modeled: ModeledFields) -> set[int]:
+    """Return the offsets after each `value` or `atom` that is not a column of a stored table."""
+    scopes = Scopes(sql, {fold(table): {*map(fold_of, fields)} for table, fields in modeled.items()})
+    items = (mention for mention in scopes.mentions if mention.name in _ITEM_COLUMNS)
+    return {item.end for item in items if scopes.origins(item) == {COMPUTED}}
 
 
 def _has_label(word: str, labels: set[str]) -> bool:
@@ -94,10 +106,8 @@ def _is_document(words: Sequence[str], at: int, function: str) -> bool:
     return (words[at + 1], words[at + 2]) == ("-", ">") or (function in _EXTRACTING and words[at + 1] == ",")
 
 
-def _is_item(words: Sequence[str], at: int, function: str) -> bool:
-    """Return whether a word uses the column `value` or `atom` of json_each as it is."""
-    if name_of(words[at]) not in _ITEM_COLUMNS or words[at + 1] in ("(", "."):
-        return False
+def _is_compared_as_it_is(words: Sequence[str], at: int, function: str) -> bool:
+    """Return whether the column of json_each at this position is an operand that can take the collation."""
     before = words[at - 3] if words[at - 1] == "." else words[at - 1]
     if before not in _BEFORE_AN_ITEM or function in ("using", *_ITERATING):
         return False

@@ -1,8 +1,8 @@
 """Finds the stored column that a name in a statement stands for, through aliases, subqueries and WITH.
 
-SQLite reports which columns a statement reads, but not where. mistakes.py needs that: in
+SQLite reports which columns a statement reads, but not where. That matters: in
 `SELECT CAST(key AS INTEGER) AS key FROM t WHERE key > 5`, the condition compares the stored text, but around
-that SELECT, `key` is the number. The statement has been prepared, so it is valid. All names are *folded*.
+that SELECT, `key` is the number. All names are *folded*.
 """
 
 from __future__ import annotations
@@ -117,7 +117,7 @@ class Scopes:
             if group.clause == "with" and before in ("as", "materialized"):
                 inner.query = group.defined
             elif group.clause == "with":
-                group.defined.names = [*map(name_of, self._words[at + 1 : self._words.index(")", at) : 2])]
+                group.defined.names = [*map(name_of, self._words[at + 1 : self._closing(at) : 2])]
             groups.append(inner)
         elif word == ")" and len(groups) > 1:
             groups.pop()

@@ -19,6 +19,7 @@ from neumann.errors import BadInput, ConditionFailed, Forbidden
 from neumann.format.command import MODELS_TABLE
 from tests.campaigns.transactions.client import SimClient
 from tests.client.queues.simulating import simulate
+from tests.support.cluster import BIN, must
 from tests.support.repositories import created
 
 
@@ -183,6 +184,24 @@ def test_a_restore_and_a_past_state_have_the_record_of_their_time(tmp_path):
     repository.restore(tmp_path / "data", until="latest")
     with neumann.sync.open(tmp_path / "data", protect=tmp_path / "backups") as db:
         assert db.query(LARGEST).rows == [("large",)]
+
+
+@pytest.mark.release
+def test_an_export_of_all_tables_carries_the_record(tmp_path):
+    admin, exported = BIN / "neumann-admin", tmp_path / "all.jsonl"
+    with neumann.sync.open(tmp_path / "data") as db:
+        db.table("orders", Order).put("small", SMALL)
+        db.table("orders", Order).put("large", LARGE)
+        tables = db.tables()
+    must([admin, "export", *tables, "--data-dir", tmp_path / "data", "--output", exported])
+
+    with neumann.sync.open(tmp_path / "copy", shared=True) as db:
+        must([admin, "--data-dir", tmp_path / "copy", "import", exported])
+        assert db.query(LARGEST).rows == [("large",)]
+
+        # The guide prints this command to reset a record.
+        must([admin, "--data-dir", tmp_path / "copy", "delete", MODELS_TABLE, "orders"])
+        assert db.tables() == ["orders"]
 
 
 class Color(Enum):

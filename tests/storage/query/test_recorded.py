@@ -239,3 +239,21 @@ def test_a_nested_time_is_selected_as_it_is_stored():
     assert result.columns == ["value", "last ->> 'at'"]
     assert result.rows == [(EARLY, EARLY), (LATE, LATE)]
     assert len(run_query(written_by({"t": [Parcel]}), "SELECT * FROM t").columns) == 3 + 6
+
+
+def test_other_values_beside_nested_times_keep_their_type_and_collation():
+    Gauge = make_dataclass("Gauge", [("value", Decimal), ("last", Step), ("scans", list[datetime])])
+    view = written_by({"t": [Gauge]}, t={"a": {"value": "9.50", "last": {"note": "ok"}, "scans": [LATE]}})
+    sql = (
+        "SELECT value FROM t WHERE last ->> ? = 'OK' COLLATE NOCASE "
+        "AND (SELECT MAX(value) FROM json_each(scans)) > ?"
+    )
+
+    assert rows_of(view, sql, ["note", EARLY]) == [("9.50",)]
+
+
+def test_an_incomplete_statement_on_nested_times_is_refused():
+    sql = "WITH c(value, n) AS (SELECT s.value, last ->> ?1 FROM t, json_each(scans) s) SELECT * FROM c"
+    for end in range(sql.index("SELECT *")):
+        with pytest.raises(BadInput):
+            run_query(parcels(), sql[:end], ["at"])
