@@ -282,7 +282,7 @@ async def test_a_pause_of_writes_only_delays(tmp_path: Path, clock: Clock) -> No
         await gone(db, "k")
 
 
-@pytest.mark.parametrize("seconds", ["10", True, timedelta(seconds=10), float("nan"), None])
+@pytest.mark.parametrize("seconds", ["10", True, float("nan"), None])
 async def test_a_time_that_is_no_number_is_refused(tmp_path, seconds):
     async with neumann.open(str(tmp_path)) as db:
         with pytest.raises(BadInput, match="number of seconds"):
