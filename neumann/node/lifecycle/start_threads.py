@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+import contextlib
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Protocol, TypeVar
 
-from neumann.env.interfaces import Env, IoThread
+from neumann.env.interfaces import Clock, Env, IoThread
 from neumann.env.io_thread import RealIoThread
 from neumann.env.place import Place, place_of
-from neumann.node.lifecycle import leftover
 from neumann.runtime import file_env
 
 _T = TypeVar("_T")
@@ -20,12 +20,39 @@ _REPEAT_S = 5.0
 _ATTEMPTS_MAX = 8
 
 
-class Deadline(leftover.Deadline):
-    """The time at which a start stops waiting for a silent repository."""
+class Deadline:
+    """The time at which a step of the start stops waiting: `limit_s` after the repository's last bytes.
+
+    So neither a slow link nor a large directory fails the step. Its threads update this without a lock, and
+    the event loop polls it.
+    """
+
+    def __init__(self, clock: Clock, limit_s: float) -> None:
+        self.limit_s = limit_s
+        self._clock = clock
+        self._received_ns = clock.monotonic_ns()
+        self._is_paused = False
 
     @property
     def silent_s(self) -> float:
         return 0.0 if self._is_paused else (self._clock.monotonic_ns() - self._received_ns) / 1e9
+
+    @property
+    def has_passed(self) -> bool:
+        return self.silent_s >= self.limit_s
+
+    def note_received(self) -> None:
+        self._received_ns = self._clock.monotonic_ns()
+
+    @contextlib.contextmanager
+    def paused(self) -> Iterator[None]:
+        """Wrap work on the data directory, whose time does not count against the repository."""
+        self._is_paused = True
+        try:
+            yield
+        finally:
+            self.note_received()
+            self._is_paused = False
 
 
 class Files(Protocol):
