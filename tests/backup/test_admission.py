@@ -71,7 +71,7 @@ def test_an_empty_mount_point_is_written_to_only_after_the_remedy(tmp_path, monk
 
         # An unmounted volume leaves an empty directory.
         repo.rename(tmp_path / "unmounted")
-        created(repo)
+        repo.mkdir()
 
         refused = admin("backup-create", "--repo", repo)
         assert refused.code == RefusedByState.exit_code
