@@ -14,7 +14,7 @@ from neumann.backends import bad_sectors
 from neumann.backends.keys import create_key_file
 from neumann.backends.router import Backends
 from neumann.backup import manage, upload
-from neumann.backup.archive.ownership import read_owners
+from neumann.backup.archive.ownership import first_in_log
 from neumann.backup.copy import copy
 from neumann.backup.expire import delete_backup
 from neumann.backup.files.check_records import remove_checks
@@ -150,9 +150,9 @@ def test_a_pin_notices_a_concurrent_deletion(months, oldest, monkeypatch):
 
 
 def test_hidden_files_do_not_hide_the_owner(months):
-    """`read_owners` reads only a limited number of files, and the hidden ones must not use that up."""
+    """`first_in_log` reads only a limited number of files, and the hidden ones must not use that up."""
     add_files(months.path / "wal", [f"._{number}" for number in range(20)])
-    assert list(read_owners(months.repository().backend, "wal", 20))
+    assert first_in_log(months.repository().backend)
 
 
 def test_a_bad_sector_is_recognized_beside_a_foreign_directory():

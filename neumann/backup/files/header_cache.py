@@ -90,14 +90,6 @@ def with_histories(catalog: Catalog, backups: Iterable[Backup]) -> Catalog:
     return catalog
 
 
-def repository_owners(repository: RepositoryFiles) -> set[bytes]:
-    """Return the ids of the clusters that the log names, or the backups if there is no log."""
-    catalog = open_log(repository)
-    if owners := catalog.cluster_ids():
-        return owners
-    return with_histories(catalog, repository.backups(with_records=False)).cluster_ids()
-
-
 def remember_log(repository: RepositoryFiles, catalog: Catalog | None = None) -> None:
     """Read the headers that are not known yet, and store all headers in the cache."""
     catalog = catalog or open_log(repository)

@@ -15,6 +15,7 @@ from neumann.backup.archive import claim
 from neumann.backup.archive.writer import ensure_history
 from neumann.backup.data_directory.adopt import INDEX_JUMP, Fork, empty_base, rebase
 from neumann.errors import Corrupt, WrongHistory
+from neumann.format import manifest
 from tests.node.protection.simulated import for_bucket_and_directory, new_history, simulated
 from tests.sim.disk import SimDisk
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
@@ -107,6 +108,21 @@ def test_the_index_jump_after_an_empty_state_counts_from_its_creation():
     assert continued.point.index == INDEX_JUMP
 
 
+@for_bucket_and_directory
+def test_a_leader_leaves_a_repository_with_only_another_clusters_backup_alone(kind):
+    """Bug: only the log and the claim counted, so its log made that backup impossible to restore."""
+    storage = Storage()
+    backend = backend_on(storage, kind)
+    other = empty_base("n1", "", b"s" * 16, 1, b"c" * 16, 1, 4096)
+    backend.write(f"snapshots/{other.snapshot_id}/manifest", manifest.encode(other))
+    before = dict(storage.objects)
+
+    with pytest.raises(WrongHistory):
+        ensure_history(backend, new_history(1), is_new=True)
+
+    assert storage.objects == before
+
+
 def test_a_corrupt_claim_is_not_taken_over():
     storage = Storage({OWNER: b"garbage"})
     with pytest.raises(Corrupt):
@@ -119,11 +135,11 @@ def test_a_corrupt_claim_is_not_taken_over():
 @simulated
 async def test_the_owner_recreates_a_missing_claim(cluster, kind):
     storage = await cluster.start(kind, nodes=3)
-    owners = claim.owners(backend_on(storage))
+    owner = claim.read(backend_on(storage)).history
 
     del storage.objects[OWNER]
     del storage.objects[USED]
     await asyncio.sleep(90)
 
-    assert claim.owners(backend_on(storage)) == owners
+    assert claim.read(backend_on(storage)).history == owner
     assert USED in storage.objects

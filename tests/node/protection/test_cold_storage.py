@@ -14,7 +14,7 @@ import pytest
 
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.restore.automatic_restore import restore_latest
-from neumann.backup.upload import check_owner
+from neumann.backup.upload import check_stored_backups
 from neumann.errors import ColdObject
 from neumann.format.names import Paths
 from neumann.storage.store.manifests import load_newest
@@ -142,4 +142,4 @@ async def test_cold_manifests_do_not_admit_another_cluster(cluster):
     manifest_of_another_cluster = manifest._replace(history=new_history(1), point=manifest.history.base)
 
     with pytest.raises(ColdObject):
-        check_owner(repository, manifest_of_another_cluster)
+        check_stored_backups(repository, manifest_of_another_cluster)
