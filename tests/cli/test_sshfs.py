@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+import neumann.sync
 from neumann import Repository
 from neumann.backends import sshfs
 from tests.support.months import Months
@@ -44,8 +45,8 @@ def mount(months, tmp_path, program_dir, monkeypatch):
 
     with contextlib.ExitStack() as stack:
 
-        def mount(*options):
-            source = f"localhost:{months.path}"
+        def mount(*options, directory=months.path):
+            source = f"localhost:{directory}"
             subprocess.run(["sshfs", source, point, *options], check=True)
             stack.callback(subprocess.run, ["umount", "--lazy", point], check=True)
             return point
@@ -69,3 +70,21 @@ def test_a_restore_has_the_rows_that_the_caches_hide(mount, months, tmp_path, mo
     mounted = Repository(point).restore(tmp_path / "mounted", until="latest")
 
     assert mounted.index == Repository(months.path).restore(tmp_path / "direct", until="latest").index
+
+
+@pytest.mark.release
+def test_a_start_sees_the_run_that_the_caches_hide(mount, tmp_path):
+    """The near directory must not pass for current after another machine has had the store."""
+    box = tmp_path / "box"
+    Repository(box / "repo").create()
+    point = mount(directory=box)
+
+    def run(data, parent):
+        with neumann.sync.open(tmp_path / data, protect=parent / "repo", restore_if_missing=True) as db:
+            return db.update("counters", "runs", lambda count: (count or 0) + 1)
+
+    assert run("near", point) == 1
+    subprocess.run(["ls", "-lR", point], check=True, capture_output=True)  # This fills the caches.
+    assert run("far", box) == 2
+
+    assert run("near", point) == 3

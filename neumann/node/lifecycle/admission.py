@@ -25,7 +25,9 @@ from functools import partial
 from typing import TypeVar
 
 from neumann.backends import activity
+from neumann.backends.location import resolve
 from neumann.backends.outages import is_outage
+from neumann.backends.sshfs import wait_out_caches
 from neumann.backup.directory_verdict import DirectoryVerdict
 from neumann.backup.files.access import backends_of
 from neumann.backup.restore.automatic_restore import MANY_TIMELINES_NOTE, restore_latest, slow_replay_note
@@ -104,7 +106,9 @@ class Admission:
         self._config = config
         self._wait_s = wait_s
         self._may_replace = may_replace
-        self._clock = files.file_env().clock
+        env = files.file_env()
+        self._clock = env.clock
+        self._has_real_mounts = isinstance(env.disk, RealDisk)
         self._needs_repository = may_replace or config.backup.restore_if_missing
 
     async def admit(self, writer: SoleWriter, *, may_compare: bool = True) -> None:
@@ -139,6 +143,12 @@ class Admission:
         else:
             await self._hold_record(writer)
         if writer.follows_another:  # That instance may have written until it let go.
+            if verdict in (
+                None,
+                DirectoryVerdict.KEPT,
+                DirectoryVerdict.ONLY_READ,
+            ):  # A restore waits itself.
+                await self._wait_out_caches()
             verdict = await self.judge()
 
         if verdict is DirectoryVerdict.ONLY_READ:
@@ -232,6 +242,12 @@ class Admission:
         if await writer.begin_wait(self._wait_s, is_kept=False):
             await outlast(self._clock, self._wait_s, lambda _: writer.wait_for_turn())
 
+    async def _wait_out_caches(self) -> None:
+        """Wait until a mount shows the last writes of the instance that had the record."""
+        if self._has_real_mounts:
+            location = resolve(self._config.backup.protect)
+            await in_thread(self._files, lambda env: wait_out_caches(env.backends, location))
+
     # --- the restore -----------------------------------------------------------------------------
 
     async def _restore_if_empty(self, writer: SoleWriter) -> None:
@@ -246,6 +262,8 @@ class Admission:
         elif decision.action in (Action.FORM, Action.RESTORE):
             # Of two first starts, one waits here. Its node then finds the backups of the other one.
             await self._hold_record(writer)
+            if writer.follows_another:
+                await self._wait_out_caches()
 
     async def _decide_first_start(self, deadline: Deadline) -> Decision | None:
         """Return what a starting node would do. Raises Unavailable if it would wait for the repository."""
