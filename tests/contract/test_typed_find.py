@@ -77,9 +77,11 @@ def test_a_bound_is_refused_if_all_datetimes_are_of_the_other_sort(db, name, is_
         with pytest.raises(BadInput):
             list(orders.find({"plan": Plan.FREE}, order_by="at", **{bound: other_sort}))
 
-    # Once the table has both sorts, the bound is accepted.
+    # Once the table has both sorts, the rows that `where` selects decide.
     orders.put("b", Order(other_sort, plan=Plan.PAID))
-    assert list(orders.find({"plan": Plan.FREE}, order_by="at", start=other_sort)) == []
+    assert [row.key for row in orders.find({"plan": Plan.PAID}, order_by="at", start=other_sort)] == ["b"]
+    with pytest.raises(BadInput):
+        list(orders.find({"plan": Plan.FREE}, order_by="at", start=other_sort))
 
 
 def test_a_typed_cursor_compares_by_the_type_of_the_field(db, name):
