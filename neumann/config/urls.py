@@ -12,10 +12,10 @@ from neumann.errors import BadInput
 
 _OPENING = re.compile(r"[(']?([A-Za-z][A-Za-z0-9+.-]*://)?")
 """Matches a scheme, and the bracket or quote in which a message has put the URL."""
-_ADDRESS = re.compile(r"[^/]+:/|[^/]*:\d{4,5}\s*(,|$)")
+_ADDRESS = re.compile(r"[^/]+:/|[^/]*:\d{3,5}\s*([,/]|$)")
 """Matches `host:port`, `host:/path`, and a URL, also after `Path` has dropped one of its slashes.
 
-A port has at least four digits here, so that a name can end in a time of day.
+A port has at least three digits here, so that a name can end in a time of day.
 """
 LOCAL_PATH_REMEDY = "name a local path; if the name is meant as one, begin it with ./"
 

@@ -41,6 +41,8 @@ def refuses(call, *args, **options):
         Path("s3://backups/app"),
         "h1:7878",
         "h1:7878,h2:7878",
+        "h1:443",
+        "app:Secret9@db.invalid:5432/app",
         "[::1]:7878",
         "backup@10.0.0.1:/srv/app",
     ],
