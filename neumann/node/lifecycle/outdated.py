@@ -6,11 +6,15 @@ import copy
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
-from neumann.backup.archive.writes import last_index
+from neumann.backup.archive.contradiction import has_point
+from neumann.backup.directory_verdict import end_if_overtaken
 from neumann.config import Config
 from neumann.errors import RefusedByState
 from neumann.format.history import History
 from neumann.remedy import admin_command, repository_options
+
+NEW_REPOSITORY = "set protect to a new repository"
+"""The step that keeps a directory whose state this repository cannot continue."""
 
 
 def refusal(config: Config, keep: str, *, is_replaceable: bool) -> RefusedByState:
@@ -35,11 +39,15 @@ def choice(config: Config, keep: str, *, is_replaceable: bool = False) -> str:
     )
 
 
-def keep_directory(config: Config, archive: Catalog, history: History, end: int) -> str:
-    """Return the step after which `latest` continues a directory with this history and this last index."""
+def keep_directory(config: Config, archive: Catalog, history: History, local_log: Catalog) -> str:
+    """Return the step after which `latest` continues the directory that has this history and this log."""
     own, flags = history.timeline, config.node_flags
-    commands = []
+    overtaken_end = end_if_overtaken(local_log, archive, own)
+    if overtaken_end is not None and has_point(archive, own, overtaken_end) is False:
+        # A restore could reach a fork of this log through the archive's other entries, and return their rows.
+        return NEW_REPOSITORY
 
+    commands = []
     supposed = copy.copy(archive)  # It shares what has been read.
     supposed.retired = archive.retired - {own}
     if own in archive.retired:
@@ -49,7 +57,7 @@ def keep_directory(config: Config, archive: Catalog, history: History, end: int)
         commands.append(admin_command("timeline-retire", *_options(config), *retired, on=flags))
 
     # A log can't continue where the archive has further entries, so the directory needs a fork.
-    if not commands or last_index(archive, own) > end:
+    if not commands or overtaken_end is not None:
         commands.append(admin_command("init-cluster", "--bootstrap", "--new-timeline", on=flags))
     return f"run: {' && '.join(commands)}"
 
