@@ -1,0 +1,219 @@
+"""The incidents of a store without peers. Each begins with a stopped store that has the row "a" and a backup.
+
+An incident returns the states to which the printed commands must lead, one for each side of the choice.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from tests.campaigns.advice.lone.stores import (
+    NODE_ID,
+    TABLE,
+    Embedded,
+    LoneStore,
+    kill_instance,
+    replace_tree,
+)
+from tests.support.bits import flip
+
+Incident = Callable[[LoneStore], set[str]]
+INCIDENTS: dict[str, Incident] = {}
+
+
+def incident(function: Incident) -> Incident:
+    INCIDENTS[function.__name__] = function
+    return function
+
+
+@contextlib.contextmanager
+def _rolled_back(path: Path) -> Iterator[None]:
+    """Put a directory back after the block to what it was before."""
+    image = path.with_name(f"{path.name}.image")
+    replace_tree(path, image)
+    yield
+    replace_tree(image, path)
+
+
+def _write_elsewhere(store: LoneStore, keys: str) -> None:
+    """Let a stray copy restore `latest`, write these rows, and close."""
+    with store.open_instance(store.root / "stray") as db:
+        for key in keys:
+            db.put(TABLE, key, 1)
+
+
+def _log_files(store: LoneStore) -> set[Path]:
+    return set(store.in_repository("wal").glob("*.wal*"))
+
+
+def _newest_or_kept(store: LoneStore, newest: str, kept: str) -> set[str]:
+    """Return the sides for an outdated directory. `open` with `restore_if_missing` offers no choice."""
+    return {newest} if store.restore_if_missing and isinstance(store, Embedded) else {newest, kept}
+
+
+# --- the repository is lost ----------------------------------------------------------------------
+
+
+@incident
+def repository_deleted(store: LoneStore) -> set[str]:
+    shutil.rmtree(store.repo)
+    return {"a"}
+
+
+@incident
+def repository_wiped_except_for_its_mark(store: LoneStore) -> set[str]:
+    for folder in filter(Path.is_dir, list(store.repo.iterdir())):
+        shutil.rmtree(folder)
+    return {"a"}
+
+
+@incident
+def log_deleted(store: LoneStore) -> set[str]:
+    shutil.rmtree(store.in_repository("wal"))
+    return {"a"}
+
+
+@incident
+def backups_deleted(store: LoneStore) -> set[str]:
+    shutil.rmtree(store.in_repository("snapshots"))
+    return {"a"}
+
+
+@incident
+def backups_corrupt(store: LoneStore) -> set[str]:
+    store.run("b", backs_up=True)
+    for table_file in {path.stat().st_ino: path for path in store.repo.rglob("*.table")}.values():
+        flip(table_file)
+    return {"ab"}
+
+
+@incident
+def old_log_lost(store: LoneStore) -> set[str]:
+    before = _log_files(store)
+    store.run("b")
+    lost = _log_files(store) - before
+    store.run("cd", backs_up=True)
+    for path in lost | {path.with_suffix("") for path in lost}:  # A segment has replaced its part.
+        path.unlink(missing_ok=True)
+    return {"abcd"}
+
+
+# --- the disk is lost ----------------------------------------------------------------------------
+
+
+@incident
+def disk_lost(store: LoneStore) -> set[str]:
+    store.run("b")
+    shutil.rmtree(store.data)
+    return {"ab"}
+
+
+@incident
+def disk_and_repository_lost(store: LoneStore) -> set[str]:
+    shutil.rmtree(store.data)
+    shutil.rmtree(store.repo)
+    return {""}
+
+
+@incident
+def disk_and_the_end_of_the_log_lost(store: LoneStore) -> set[str]:
+    before = _log_files(store)
+    store.run("b")
+    for path in _log_files(store) - before:
+        path.unlink()
+    shutil.rmtree(store.data)
+    return {"a"}
+
+
+# --- recoveries from a copy ----------------------------------------------------------------------
+
+
+def _put_back_the_copy(store: LoneStore) -> None:
+    """Copy the repository off site, write "bc", and then replace the repository by that copy."""
+    off_site = store.root / "off site"
+    store.repository(off_site).create()
+    store.repository().copy_to(store.repository(off_site))
+    store.run("bc", backs_up=True)
+    replace_tree(off_site, store.repo)
+
+
+@incident
+def repository_put_back_from_its_copy(store: LoneStore) -> set[str]:
+    _put_back_the_copy(store)
+    return {"abc"}
+
+
+@incident
+def disk_lost_and_repository_put_back(store: LoneStore) -> set[str]:
+    _put_back_the_copy(store)
+    shutil.rmtree(store.data)
+    return {"a"}
+
+
+# --- the directory is outdated, or has diverged --------------------------------------------------
+
+
+@incident
+def old_image(store: LoneStore) -> set[str]:
+    with _rolled_back(store.data):
+        store.run("b")
+    return _newest_or_kept(store, "ab", "a")
+
+
+@incident
+def old_image_with_a_write_of_its_own(store: LoneStore) -> set[str]:
+    ahead = store.root / "ahead"
+    with _rolled_back(store.data), _rolled_back(store.repo):
+        store.run("bcd")
+        replace_tree(store.repo, ahead)
+    store.run("u")
+    replace_tree(ahead, store.repo)
+    return {"abcd", "au"}
+
+
+@incident
+def old_image_and_a_stray_copy(store: LoneStore) -> set[str]:
+    with _rolled_back(store.data):
+        store.run("b")
+    _write_elsewhere(store, "x")
+    return _newest_or_kept(store, "abx", "a")
+
+
+@incident
+def stray_copy_has_written(store: LoneStore) -> set[str]:
+    _write_elsewhere(store, "x")
+    return _newest_or_kept(store, "ax", "a")
+
+
+@incident
+def stray_copy_and_an_unsent_write(store: LoneStore) -> set[str]:
+    with _rolled_back(store.repo):
+        store.run("u")
+    _write_elsewhere(store, "x")
+    return {"au", "ax"}
+
+
+@incident
+def reader_has_closed(store: LoneStore) -> set[str]:
+    _write_elsewhere(store, "")
+    return {"a"}
+
+
+@incident
+def reader_was_killed(store: LoneStore) -> set[str]:
+    db = store.open_instance(store.root / "stray")
+    db.wait_protected()
+    kill_instance(store, db, store.root / "stray")
+    return {"a"}
+
+
+@incident
+def earlier_state_restored_elsewhere(store: LoneStore) -> set[str]:
+    [backup, *_] = sorted(store.repository().list().backups, key=lambda one: -one.index)
+    store.run("b")
+    store.repository().restore(store.root / "stray", until_index=backup.index, node_id=NODE_ID)
+    _write_elsewhere(store, "")
+    return _newest_or_kept(store, "a", "ab")
