@@ -291,8 +291,7 @@ class Admission:
         log.log(level, "%s is %s: restoring the latest state from %s", root, why, location)
 
         async def attempt(deadline: Deadline) -> None:
-            with deadline.paused():  # A restore works on the disk for long, so silence is no outage.
-                await in_thread(self._files, partial(restore, config=config))
+            await in_thread(self._files, partial(restore, config=config, deadline=deadline))
 
         await outlast(self._clock, self._wait_s, attempt)
         await outlast(self._clock, self._wait_s, lambda deadline: writer.confirm_restore(deadline.limit_s))
@@ -311,15 +310,25 @@ def _first_decision(config: Config, env: Env, deadline: Deadline) -> Decision | 
         return check_repository(env, config, planned, bootstrap=True)
 
 
-def restore(env: Env, config: Config) -> None:
+def restore(env: Env, config: Config, deadline: Deadline) -> None:
     """Restore the latest state into the data directory, and log the advice of that restore. This blocks."""
+    progress = RecoveryProgress(env.clock)
+    last_line = ""
+
+    def report(line: str) -> None:
+        nonlocal last_line
+        progress.advance(line)
+        if line != last_line:  # A retry repeats the line. Any other report shows progress, as of the replay.
+            last_line = line
+            deadline.note_received()
+
     root = config.node.data_dir
     has_owners = isinstance(env.disk, RealDisk)  # A simulated disk has no file owners.
     try:
         if has_owners:
             check_links(root)
-        progress = RecoveryProgress(env.clock)
-        notes = restore_latest(env, config, report=progress.advance)
+        with activity.listening_to_call(deadline.note_received):
+            notes = restore_latest(env, config, report=report, outage_s=deadline.limit_s)
         for advice in (slow_replay_note(), MANY_TIMELINES_NOTE):
             if advice in notes:
                 log.warning("%s: %s", root, advice)
