@@ -50,12 +50,6 @@ def read(backend: Backend) -> Claim | None:
         raise
 
 
-def owners(backend: Backend) -> set[bytes]:
-    """Return the id of the claiming cluster, if any, as a set for `ownership.require_own`."""
-    claim = read(backend)
-    return {claim.history.cluster_id} if claim is not None else set()
-
-
 def acquire(backend: Backend, history: History, *, is_new: bool) -> Claim:
     """Try to claim a repository, and return the claim that won, which may be another cluster's.
 
