@@ -32,6 +32,7 @@ _FORMATS = {
     "zst": _Format(b"\x28\xb5\x2f\xfd", "zstd -d --rm"),
     "lz4": _Format(b"\x04\x22\x4d\x18", "lz4 -d -m --rm"),
 }
+SUFFIXES = tuple(_FORMATS)
 DECOMPRESSORS = {unpack.split()[0]: magic for magic, unpack in _FORMATS.values()}
 """The program that unpacks each format, with the first bytes of that format."""
 

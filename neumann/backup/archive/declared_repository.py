@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, TypeVar
 
+from neumann.backup.archive.compressed import SUFFIXES
 from neumann.env.files import read_file
 from neumann.env.interfaces import Env
 from neumann.errors import Unavailable
@@ -39,19 +40,23 @@ class DeclaredRepository:
         self._paused_until_ns = 0
 
     async def read(self, path: str, timeout_s: float) -> bytes | None:
-        """Return the content of a file, or None if it is absent. Raises NeumannError or OSError."""
+        """Return the content of a file, or else of its compressed form, or None if there is neither.
+
+        Raises NeumannError or OSError.
+        """
         clock, files = self._env.clock, self._env.backends
         started_ns = clock.monotonic_ns()
         if self._is_hanging or started_ns < self._paused_until_ns:
             raise Unavailable("the repository has not responded")
 
+        existing = filter(files.exists, [path, *(f"{path}.{suffix}" for suffix in SUFFIXES)])
         try:
-            exists = await self._in_thread(partial(files.exists, path), min(_LOOKUP_S, timeout_s))
+            found = await self._in_thread(lambda: next(existing, ""), min(_LOOKUP_S, timeout_s))
         except Exception:
             self._failed_ns = clock.monotonic_ns() - started_ns
             raise
         self._failed_ns = 0
-        return await self._in_thread(partial(read_file, files, path), timeout_s) if exists else None
+        return await self._in_thread(partial(read_file, files, found), timeout_s) if found else None
 
     def note_archived(self) -> None:
         """Note that the command has succeeded, and pause the reads if the last one has failed slowly.
