@@ -31,12 +31,13 @@ _KILL_S = 60.0
 _EXIT_S = 0.5
 """How long a cancelled check waits for its shell to exit."""
 
-# A command may name several files, such as a temporary one that it renames. Any of them counts.
+# A command may name several files, such as a temporary one that it renames. Any of them counts,
+# unless it is empty, as is the marker that `touch /done/%f` leaves only on the leader.
 # The exit status is 10 if one exists, and 11 if none does. An unwritable directory adds 2.
 _SCRIPT = """
 result=11
 for file in {files}; do
-    if test -f "$file"; then result=10; break; fi
+    if test -f "$file" && test -s "$file"; then result=10; break; fi
 done
 test -w "${{file%/*}}/" || result=$((result + 2))
 exit $result

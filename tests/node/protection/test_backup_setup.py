@@ -187,13 +187,15 @@ def test_a_script_keeps_a_local_spool_out_of_the_note():
 
 async def test_a_check_of_a_real_directory(tmp_path):
     (tmp_path / "a share").mkdir()
-    (tmp_path / "a share/F").touch()
+    (tmp_path / "a share/F").write_text("log")
+    (tmp_path / "a share/F.done").touch()
 
     async with one_node(config_of(tmp_path)) as node:
         watch = DirectoryWatch(node)
         for files, obstacles in (
             (["gone/F", "'a share'/F", "gone/F"], ()),  # One existing file is enough.
             (["'a share'/G"], (MISSING,)),
+            (["'a share'/F.done"], (MISSING,)),  # A marker is no copy.
             (["gone/F"], (MISSING, UNWRITABLE)),
             (["${NOT_SET?}/F"], (UNCHECKED,)),  # The shell fails.
         ):
