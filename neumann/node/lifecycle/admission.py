@@ -143,11 +143,8 @@ class Admission:
         else:
             await self._hold_record(writer)
         if writer.follows_another:  # That instance may have written until it let go.
-            if verdict in (
-                None,
-                DirectoryVerdict.KEPT,
-                DirectoryVerdict.ONLY_READ,
-            ):  # A restore waits itself.
+            # Any other verdict leads to a restore, which waits itself.
+            if verdict in (None, DirectoryVerdict.KEPT, DirectoryVerdict.ONLY_READ):
                 await self._wait_out_caches()
             verdict = await self.judge()
 
