@@ -98,6 +98,7 @@ class GroupJson(TypedDict):
     other_tables: Sequence[str]
     includes_others: bool
     is_period: bool
+    similar_changes: int
     revert_options: list[str]
     samples: list[SampleJson]
 

@@ -50,6 +50,8 @@ class Group(NamedTuple):
         includes_others: Whether it includes the groups of its program's frequent values or periods.
         is_period: In the summary of a field, whether it has only one period of its program's changes, such as
             a burst.
+        similar_changes: How many other changes of the window are alike, and lie outside these bounds. It is 0
+            in the summary of a field.
     """
 
     likeness: Likeness
@@ -65,6 +67,7 @@ class Group(NamedTuple):
     samples: list[RowChange]
     includes_others: bool = False
     is_period: bool = False
+    similar_changes: int = 0
 
 
 @dataclass(slots=True)
@@ -123,7 +126,9 @@ def largest_groups(
     # A min-heap keeps the largest parts so far. Among equals, the part that came last is dropped first.
     largest: list[tuple[int, int, SeriesPart]] = []
     omitted: dict[tuple[str, str], Omitted] = {}
+    totals = Counter[Likeness]()
     for number, part in enumerate(parts):
+        totals[part.likeness] += part.changes
         heapq.heappush(largest, (part.changes, -number, part))
         if len(largest) > limit:
             changes, _, smallest = heapq.heappop(largest)
@@ -132,7 +137,11 @@ def largest_groups(
 
     listed = [part for _, _, part in sorted(largest, reverse=True)]
     listed.sort(key=lambda part: part.first_index)
-    return [group_of(part, tally, read_range) for part in listed], [omitted[key] for key in sorted(omitted)]
+    groups = [
+        group_of(part, tally, read_range)._replace(similar_changes=totals[part.likeness] - part.changes)
+        for part in listed
+    ]
+    return groups, [omitted[key] for key in sorted(omitted)]
 
 
 def divide_series(series: Series, read_range: ReadRange, has_both_bounds: bool) -> list[range]:

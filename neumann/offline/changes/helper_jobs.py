@@ -160,6 +160,7 @@ def _group_json(summary: Summary, group: Group) -> GroupJson:
         "other_tables": group.other_tables,
         "includes_others": group.includes_others,
         "is_period": group.is_period,
+        "similar_changes": group.similar_changes,
         "revert_options": revert_options(summary, group),
         "samples": [sample_json(change, summary.filter.field) for change in group.samples],
     }
