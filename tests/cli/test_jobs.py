@@ -49,6 +49,10 @@ def test_an_embedded_store_while_it_runs_and_after_it_has_stopped(admin, tmp_pat
             assert jobs(*refused).code == BadInput.exit_code
         assert mail.counts().failed == 4
 
+        # The list names the command that retries a queue.
+        [retry] = [line for line in jobs("mail", "--failed").err.splitlines() if "neumann-admin" in line]
+        assert retry.endswith(f": neumann-admin jobs mail --retry-all --data-dir {tmp_path / 'data'}")
+
         # Retry one job, and discard the others.
         assert jobs("mail", "--retry", ids[0], "--format=json").json == {"retried": 1}
         assert jobs("mail", "--discard", ids[1], "--format=json").json == {"discarded": 1}
