@@ -49,7 +49,8 @@ def follow(cluster, text):
         for member in members:
             if command:
                 # These nodes share a machine, so their configurations cannot have the same path.
-                own = command.replace(str(cluster["n1"].config), str(member.config))
+                assert member.id == "n1" or str(cluster["n1"].config) not in command
+                own = command.replace("CONFIG", str(member.config))
                 printed = member.must_admin(*shlex.split(own), timeout_s=330)
             elif prose.startswith("stop "):
                 member.stop()
