@@ -17,7 +17,7 @@ from importlib.resources import files
 from neumann.config import Config
 from neumann.node.admin.inputs import Inputs
 from neumann.node.node import Node
-from neumann.remedy import NodeFlags, admin_command, another_node, current_flags, using_flags
+from neumann.remedy import NodeFlags, admin_command, another_node, current_flags, explain_config, using_flags
 from neumann.server.http import Response
 from neumann.server.request import Request
 from neumann.server.routes import HTML, route
@@ -73,6 +73,7 @@ def _command_parts(config: Config) -> dict[str, str]:
     texts = {
         "options": json.dumps(options),
         "rejoin": admin_command("rejoin", on=another_node().public()),
+        "placeholders": explain_config(flags),
         "status": admin_command("status", on=calling),
     }
     return {marker: html.escape(text) for marker, text in texts.items()}

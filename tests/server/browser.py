@@ -47,7 +47,11 @@ class Browser:
         )
 
         flags = [*_FLAGS, f"--user-data-dir={profile}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
-        options = {"browserName": "chrome", "goog:chromeOptions": {"args": flags}}
+        options = {
+            "browserName": "chrome",
+            "acceptInsecureCerts": True,  # The tests' own authority has signed their certificates.
+            "goog:chromeOptions": {"args": flags},
+        }
         self._path = ""
         try:
             self.until(lambda: self._request("GET", "/status")["ready"])
@@ -99,14 +103,17 @@ class Browser:
         self._request("POST", "/refresh", {})
 
     def back(self) -> None:
-        """Press the browser's button Back. Within one document, this may return before the step is made."""
-        self._request("POST", "/back", {})
+        """Press the browser's button Back. This may return before the step is made."""
+        # WebDriver's own command counts from the entry that the browser's process knows, which under load
+        # may not yet be the one that the page has just added.
+        self.run("history.back()")
 
     @contextmanager
     def hidden(self) -> Iterator[None]:
         """Minimize the window, which hides the page as a switch to another tab does."""
         rectangle = self._request("GET", "/window/rect")
         self._request("POST", "/window/minimize", {})
+        self.wait("document.hidden")
         try:
             yield
         finally:
@@ -150,11 +157,15 @@ class Browser:
 
     def click(self, selector: str) -> None:
         """Click at the center of an element. As for a user, anything that covers it gets the click."""
+        # The browser finds the target of a click in the last frame that it has drawn, so wait for one.
         x, y = self.run(
-            """const element = document.querySelector(arguments[0]);
-            element.scrollIntoView({block: "center"});
-            const box = element.getBoundingClientRect();
-            return [box.x + box.width / 2, box.y + box.height / 2]""",
+            """const find = () => document.querySelector(arguments[0]);
+            const frame = () => new Promise(requestAnimationFrame);
+            find().scrollIntoView({block: "center"});
+            return frame().then(frame).then(() => {
+              const box = find().getBoundingClientRect();
+              return [box.x + box.width / 2, box.y + box.height / 2];
+            })""",
             selector,
         )
         for kind in ("mousePressed", "mouseReleased"):
@@ -189,6 +200,23 @@ class Browser:
         self._devtools("Emulation.setEmulatedMedia", features=features)
         self.run("return new Promise(done => requestAnimationFrame(() => setTimeout(done, 1100)))")
         path.write_bytes(base64.b64decode(self._request("GET", "/screenshot")))
+
+    def page_errors(self) -> list[str]:
+        """Return the uncaught errors of scripts since the last call, also of pages that are gone."""
+        entries = self._request("POST", "/se/log", {"type": "browser"})
+        return [entry["message"] for entry in entries if entry["source"] == "javascript"]
+
+    def is_in_sight(self, selector: str) -> bool:
+        """Return whether the whole element is within the window, as it is scrolled now."""
+        return bool(
+            self.run(
+                """const {top, left, bottom, right, height} =
+                  document.querySelector(arguments[0]).getBoundingClientRect();
+                const overhang = Math.max(-top, -left, bottom - innerHeight, right - innerWidth);
+                return height > 0 && overhang < 1""",
+                selector,
+            )
+        )
 
     def clipboard(self) -> str:
         """Return the text that was copied last."""

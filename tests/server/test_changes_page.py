@@ -221,6 +221,28 @@ def test_a_range_gives_the_command_that_brings_back_an_emptied_table(browser, st
     assert "deleted" in wait_for_text(browser, "groups")
 
 
+def test_a_group_says_what_its_command_leaves(browser, store, tmp_path):
+    """Bug: one run of a script had several equal groups, and each looked like all of it."""
+    db, url = store
+    keys = [f"{number:03}" for number in range(300)]
+    # A change of rate divides the run: 200 rows in one batch, and then one row at a time.
+    with neumann.sync.open(db.transport.inner.config.node.data_dir, writer="zero.py") as script:
+        put_all(script, "fees", {key: {"total": 1} for key in keys})
+        put_all(script, "fees", {key: {"total": 0} for key in keys[:200]})
+        for key in keys[200:]:
+            script.put("fees", key, {"total": 0})
+    db.wait_protected()
+
+    show_table(browser, url, "fees")
+    is_batch = "row => row.innerText.startsWith('updated') && row.cells[1].innerText == '200'"
+    number = browser.wait(f"[...groups.rows].findIndex({is_batch}) + 1")
+    browser.click(f"#groups tr:nth-child({number}) button")
+    [announced] = re.findall(r"leaves (\d+)", wait_for_text(browser, "selection-warning"))
+    run_copied_command(browser, tmp_path)
+
+    assert sum(row.value["total"] == 0 for row in db.scan("fees")) == int(announced) == 100
+
+
 def test_back_a_reload_and_a_link_keep_the_writer_and_the_group(browser, store):
     """Bug: Back left the console, and a reload showed the list of writers."""
     db, url = store

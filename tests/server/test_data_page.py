@@ -6,6 +6,7 @@ In the JavaScript snippets, a bare name such as `rows` or `sql` is the element w
 from __future__ import annotations
 
 import json
+import re
 from contextlib import suppress
 from datetime import UTC, datetime
 from urllib.parse import urlencode
@@ -16,13 +17,16 @@ import pytest
 import neumann.sync
 from neumann.cli.row_keys import key_text
 from tests.server.browser import Browser
-from tests.support.cluster import Cluster
+from tests.support.cluster import BIN, Cluster, must
 from tests.support.ports import free_ports
+from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
 ENTER = "\ue007"  # WebDriver's code for the key
+ESCAPE = "\ue00c"
 PAGE_ROWS = 50
+PHONE = 360, 640
 
 
 @pytest.fixture(scope="module")
@@ -60,6 +64,13 @@ def open_first_row(browser: Browser) -> tuple[str, object]:
     browser.wait("detail.open")
     title, text = browser.run("return [...detail.querySelectorAll('h2, pre')].map(each => each.innerText)")
     return title, json.loads(text)
+
+
+def copy(browser: Browser, box: str) -> str:
+    """Press the first Copy button in an element, and return what it has copied."""
+    browser.click(f"{box} .copy")
+    browser.wait(f"document.querySelector('{box} .copy').innerText != 'Copy'")
+    return browser.clipboard()
 
 
 def test_paging_keeps_the_focus_and_a_link_can_page_back(browser, store):
@@ -125,6 +136,41 @@ def test_back_and_a_reload_keep_the_place(browser, store):
     wait_for_page(browser, 1)
     browser.back()
     browser.wait("rows.innerText.trim() == '42'")
+
+
+def test_a_link_opens_a_row_even_if_it_is_on_another_page(browser, store):
+    _, url = store
+    open_link(browser, url, table="orders")
+    open_first_row(browser)
+    link = browser.run("return location.href")
+
+    # After a reload, the row is open, and the first Back closes it.
+    browser.reload()
+    browser.wait("detail.open")
+    browser.back()
+    browser.wait("!detail.open")
+    wait_for_page(browser, 1)
+
+    # Somebody who gets a link can close the row, and stays in its table.
+    browser.open("about:blank")
+    browser.open(link.replace("row=000", "row=120"))
+    browser.wait("detail.open")
+    assert json.loads(browser.run("return detail.querySelector('pre').innerText")) == {"total": 120}
+    browser.press(ESCAPE)
+    browser.wait("!detail.open && location.hash == '#data?table=orders'")
+
+    open_link(browser, url, table="orders", row="gone")
+    assert "gone" in browser.run("return document.getElementById('rows-error').innerText")
+    assert not browser.run("return detail.open")
+
+
+def test_the_example_query_works_on_the_selected_table(browser, store):
+    db, url = store
+    db.put('order "lines"', "1", {"count": 3})
+    open_link(browser, url, table='order "lines"')
+
+    browser.run("sql.value = sql.placeholder; sql.form.requestSubmit()")
+    browser.wait("document.getElementById('rows-note').innerText.startsWith('1 row ')")
 
 
 def test_a_visit_to_another_tab_does_not_run_the_query_again(browser, store):
@@ -200,6 +246,19 @@ def test_a_tuple_key_is_found_as_it_is_shown(browser, store):
     assert found_by('["ann", true]') == []
 
 
+def test_a_prefix_that_finds_no_tuple_key_shows_one_that_does(browser, store):
+    db, url = store
+    db.put("carts", neumann.key("ann", 1), 1)
+    note = "document.getElementById('rows-note').innerText"
+
+    browser.open("about:blank")
+    browser.open(f"{url}#data?table=carts&prefix=ann")
+    [example] = re.findall(r"\[.*\]", browser.wait(f"{note}.startsWith('No rows') && {note}"))
+
+    open_link(browser, url, table="carts", prefix=example)
+    assert first_column(browser) == ['["ann", 1]']
+
+
 def test_only_a_key_is_read_as_a_tuple_key(browser, store):
     """Bug: the value "s:hello!" was shown as ["hello"]."""
     db, url = store
@@ -234,41 +293,109 @@ def test_a_long_key_can_be_read_whole(browser, store):
     assert browser.run("return detail.scrollWidth <= detail.clientWidth")
 
 
-def test_the_count_of_failed_jobs_leads_to_their_errors(browser, store):
+def test_failed_jobs_lead_to_their_errors_and_to_their_retry(browser, store):
     db, url = store
-    for name in ('<b>"mail" & co', "other"):
+    names = '<b>"mail" & co', "--other"
+    for name in names:
         db.queue(name).put(1)
         with suppress(ValueError), db.queue(name).take(attempts_max=1, wait_s=10):
             raise ValueError(f"no server for {name}")
 
     browser.open(url)
     browser.wait("queues.querySelectorAll('a').length == 2 && writes.innerText != '-'")
-    browser.click("#failed-jobs .copy")
-    browser.wait("document.querySelector('#failed-jobs .copy').innerText == 'Copied'")
-    assert browser.clipboard().startswith("neumann-admin jobs --failed --data-dir ")
+    assert copy(browser, "#list-jobs").startswith("neumann-admin jobs --failed --data-dir ")
 
-    browser.click("#queues a")
+    # On a phone, the error is in sight, and the focus has moved with the view.
+    browser.resize(*PHONE)
+    browser.click("#queues tr:last-child a")
     browser.wait("rows.checkVisibility() && rows.rows.length == 1")
-    assert 'no server for <b>"mail" & co' in browser.run("return rows.innerText")
+    assert 'no server for <b>"mail" & co' in browser.run("return rows.rows[0].cells[1].innerText")
+    assert browser.is_in_sight("#rows td:nth-child(2)")
+    assert browser.run("return document.activeElement.innerText") == "Data"
+
+    # The copied command is still selected in the other view, which once kept every row closed.
+    _, job = open_first_row(browser)
+    assert "no server" in job["error"]
+
+    # Each queue has a command that retries its jobs, and no others.
+    browser.open("about:blank")
+    browser.open(url)
+    browser.wait("document.querySelectorAll('#retry-jobs pre').length == 2")
+    for failed in ([1, 0], [0, 0]):  # The page sorts the queues.
+        command = browser.run("return document.querySelector('#retry-jobs pre').innerText")
+        must(["bash", "-c", f"'{BIN}'/{command}"])
+        assert [db.queue(name).counts().failed for name in names] == failed
+        browser.wait(f"document.querySelectorAll('#retry-jobs pre').length == {sum(failed)}")
 
 
 def test_it_loads_again_after_an_outage(browser, tmp_path):
     """Bug: the error stayed, above old rows that looked current."""
-    with Cluster(tmp_path, ["n1"]) as cluster:
+    with Cluster(tmp_path, ["n1"], is_closed=False) as cluster:
         [member] = cluster.members
         cluster.start("--bootstrap")
-        member.must_request("PUT", "/kv/t/k", "kept")
-        open_link(browser, member.admin_url)
-        browser.click("#tabs a:nth-child(1)")
+        rows = [{"table": "orders", "key": f"{n:03}", "value": "kept"} for n in range(2 * PAGE_ROWS)]
+        member.must_request("POST", "/kv", {"ops": [{"put": row} for row in rows]})
+        open_link(browser, member.admin_url, table="orders", start=f"{PAGE_ROWS:03}")
 
-        # The old rows stay during the outage, marked as outdated.
+        # Previous fails during the outage. A phone that is scrolled down shows why.
+        member.stop()
+        browser.wait("verdict.innerText == 'NO RESPONSE'")
+        browser.click("#previous")
+        errors = "document.querySelectorAll('#tables-note:not(:empty), #rows-error:not(:empty)').length"
+        browser.wait(f"{errors} == 1")
+        browser.resize(*PHONE)
+        assert browser.run("scrollTo(0, document.body.scrollHeight); return scrollY") > 100
+        assert browser.is_in_sight("#reason")
+
+        cluster.start()
+        browser.wait(f"{errors} == 0")
+        wait_for_page(browser, 2)
+
+        # The tab opens during another outage. Its old rows stay, marked as outdated.
+        browser.resize(1200, 900)
+        browser.click("#tabs a:nth-child(1)")
         member.stop()
         browser.wait("verdict.innerText == 'NO RESPONSE'")
         browser.click("#tabs a:nth-child(2)")
-        errors = "document.querySelectorAll('#tables-note:not(:empty), #rows-error:not(:empty)').length"
         browser.wait(f"{errors} == 2")
         assert browser.run("return grid.matches('.outdated') && rows.innerText.includes('kept')")
 
         cluster.start()
-        browser.wait(f"{errors} == 0 && !grid.matches('.outdated')")
-        assert first_column(browser) == ["k"]
+        browser.wait(f"{errors} == 0")
+        wait_for_page(browser, 2)
+
+
+def test_no_view_keeps_what_a_restore_has_discarded(browser, tmp_path):
+    """Bug: an open tab showed the discarded value under SAFE, and Changes kept the error of the outage."""
+    sections = {"backup": {"protect": str(created(tmp_path / "repo"))}}
+    with Cluster(tmp_path, ["n1"], sections, is_closed=False) as cluster:
+        [member] = cluster.members
+        cluster.start("--bootstrap")
+        member.must_request("PUT", "/kv/orders/1", "good")
+        member.must_admin("restore-point", "before")
+
+        # A row is open, and the tab is in the background, so that no poll sees the outage.
+        member.must_request("PUT", "/kv/orders/1", "bad")
+        member.must_request("PUT", "/kv/junk/1", 1)
+        open_link(browser, member.admin_url, table="orders", row="1")
+        browser.wait("detail.open && tables.innerText.includes('junk')")
+        with browser.hidden():
+            member.stop()
+            member.must_admin("restore", "--until-name", "before")
+            cluster.start()
+        browser.wait("detail.open && detail.innerText.includes('good')")
+        browser.wait("!tables.innerText.includes('junk') && !rows.innerText.includes('bad')")
+
+        # A query has run, and Changes opens during the outage.
+        member.must_admin("restore-point", "again")
+        member.must_request("PUT", "/kv/orders/1", "bad")
+        open_link(browser, member.admin_url, sql="SELECT value FROM orders")
+        assert first_column(browser) == ["bad"]
+        member.stop()
+        browser.click("#tabs a:nth-child(3)")
+        browser.wait("document.getElementById('changes-note').matches('.trouble')")
+        member.must_admin("restore", "--until-name", "again")
+        cluster.start()
+        browser.wait("writers.checkVisibility() && !document.getElementById('changes-note').innerText")
+        browser.click("#tabs a:nth-child(2)")
+        browser.wait("rows.innerText.trim() == 'good'")

@@ -67,14 +67,19 @@ async function showProgress(target) {
   setText(target, `Now ${step}: ${Math.floor((100 * done) / total)}%, ${left} left. `);
 }
 
-// Resolves to the summary, or to null after showing in `note` why there is none.
-async function requestSummary(query, note) {
+// Resolves to the summary, or to null after showing in `note` why there is none. After an outage, the view loads again,
+// unless the request `isRepeated` already: a summary is costly, and may fail for as long as the repository does.
+async function requestSummary(query, note, { isRepeated = false } = {}) {
   cancelSummary();
   const controller = (summaryRequest = new AbortController());
   note.className = "quiet";
   const progress = element("span", {}, "Reading the log in the repository… ");
   const polling = setInterval(showProgress, PROGRESS_MS, progress);
-  note.replaceChildren(progress, button("Cancel", cancelSummary));
+  const cancel = () => {
+    cancelSummary();
+    byId("changes-title").focus({ preventScroll: true }); // the button is gone
+  };
+  note.replaceChildren(progress, button("Cancel", cancel));
   controller.signal.onabort = () => setText(note, "Cancelled.");
   const parameters = new URLSearchParams(Object.entries(query).filter(([, value]) => value !== ""));
   try {
@@ -83,6 +88,7 @@ async function requestSummary(query, note) {
     return summary;
   } catch (error) {
     if (controller.signal.aborted) return null;
+    if (isOutage(error) && !isRepeated) outdatedViews.add("changes");
     note.className = "trouble";
     setText(note, `The changes cannot be shown: ${visibleLines(error.message)}`);
     return null;
@@ -93,14 +99,14 @@ async function requestSummary(query, note) {
 }
 
 // Requests and shows the summary of a scope, with a group selected. Without a table and a writer, it lists the writers.
-async function loadSummary(scope, group) {
+async function loadSummary(scope, group, { isRepeated }) {
   const { table, writer, field, range, zoom } = scope;
   const bounds = range === "between" ? [scope.since, scope.until] : [range || DEFAULT_RANGE];
   const [since, until = ""] = zoom ? zoom.split("-") : bounds;
   showWriters(null);
   showZooms([]);
 
-  const requested = requestSummary({ table, writer, field, since, until }, byId("changes-note"));
+  const requested = requestSummary({ table, writer, field, since, until }, byId("changes-note"), { isRepeated });
   const controller = summaryRequest;
   const summary = await requested;
   if (controller !== summaryRequest || !summary) return;
@@ -142,16 +148,17 @@ function groupId({ since, table, writer, kind, fields, usual, includes_others: i
 }
 
 // Shows a place. A summary that is still among the zoom levels is not requested again.
-function showChanges(place, { isNewView, isResumed }) {
+function showChanges(place, { isNewView, isResumed, isOutdated }) {
   const scope = scopeOf(place);
   const hadFocus = byId("changes-view").contains(document.activeElement);
   fillForm(scope);
-  if (isNewView) suggestTables();
+  if (isNewView || isOutdated) suggestTables();
+  if (isOutdated) zooms = [];
 
   const level = zooms.findIndex((summary) => linkTo(summary.scope) === linkTo(scope));
   if (isResumed && shownSummary()) drawChart(); // the selection stays
   else if (level >= 0) showZooms(zooms.slice(0, level + 1), place.group);
-  else loadSummary(scope, place.group);
+  else loadSummary(scope, place.group, { isRepeated: isOutdated && !isNewView });
 
   // The button that has led here may be gone.
   const focused = document.activeElement;
@@ -316,10 +323,12 @@ function selectGroup(group) {
   const good = isWhole
     ? `This includes ${group.includes_others ? "the program's groups above, and " : ""}any good changes.`
     : "";
-  setText(
-    byId("selection-warning"),
-    isRevertible ? `${good} ${older} ${splitWarning(others)}`.trim() : (NOT_REVERTED[kind] ?? NO_COMMAND),
-  );
+  const left = group.similar_changes
+    ? `This command leaves ${plural(group.similar_changes, "similar change")} that this writer made before or after. ` +
+      "To revert all that it wrote, select the writer."
+    : "";
+  const warning = [left, good, older, splitWarning(others)].filter(Boolean).join(" ");
+  setText(byId("selection-warning"), isRevertible ? warning : (NOT_REVERTED[kind] ?? NO_COMMAND));
 
   if (group.fields.length > 1) {
     byId("selection-fields").append(

@@ -22,7 +22,9 @@ function adminWords(name, ...words) {
     "--encryption-key-file": status.encryption_key_file,
   };
   const added = Object.entries(options).map(([option, value]) => [option, value && (known[option] ?? value)]);
-  return ["neumann-admin", name, ...words, ...added.filter(([, value]) => value).flat()];
+  const end = words.at(-2) === "--" ? -2 : words.length; // no option may follow "--"
+  const storeWords = added.filter(([, value]) => value).flat();
+  return ["neumann-admin", name, ...words.slice(0, end), ...storeWords, ...words.slice(end)];
 }
 
 const adminCommand = (...words) =>
@@ -34,6 +36,11 @@ const adminCommand = (...words) =>
 function tokenAdvice(name, role) {
   const placeholder = optionsOf(name)["--token-file"];
   return placeholder ? `Replace ${placeholder} with a file that holds a token with the role ${role}.` : "";
+}
+
+function commandBox(command) {
+  const copy = element("button", { className: "copy" }, "Copy");
+  return element("div", { className: "command" }, element("pre", {}, command), copy);
 }
 
 // A Copy button copies the text of the element before it.

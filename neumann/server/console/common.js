@@ -71,6 +71,15 @@ function updateChildren(target, children) {
   while (target.children.length > children.length) target.lastElementChild.remove();
 }
 
+// Rebuilds the children of `target` only if their `source` has changed. It is for content that changes by itself, as a
+// Copy button does, which `updateChildren` would replace.
+function rebuildFrom(source, target, build) {
+  const json = JSON.stringify(source);
+  if (target.dataset.source === json) return;
+  target.dataset.source = json;
+  target.replaceChildren(...build(source));
+}
+
 // Sets the rows of a table body. Each cell is [text or element, class name].
 function fillTable(body, rows) {
   const cell = ([content, className = ""]) => element("td", { className }, content);
@@ -86,7 +95,7 @@ function forgetLoadedData() {
   if (!hasLoaded) return;
   sessionStorage.removeItem(SQL_DRAFT);
   history.replaceState(null, "", linkTo({ view: currentPlace().view })); // a place has names, keys and queries
-  document.body.replaceChildren(); // the reload may take a while
+  document.body.hidden = true; // the reload may take a while
   location.reload();
 }
 

@@ -2,35 +2,43 @@
 //
 // The grid (grid.js) shows either the result of a query or a page of a table. So the tab's place (place.js) has either
 // `sql`, or a `table` with a `prefix`, the number of the `page`, and the key at which that page `start`s.
+// `row` names the row whose dialog is open: by its key, or by its number in a result.
 
 const PAGE_ROWS = 50;
 const SQL_ROWS_SHOWN = 500;
-const INTERNAL_TABLE = /^(locks$|neumann_(expiry$|models$|lock_queue$|jobs_))/; // as in format/command.py
+const INTERNAL_TABLE = /^(locks$|neumann_(archive$|expiry$|models$|lock_queue$|jobs_))/; // as in format/command.py
 
 let latestRead = null; // the promise of the latest read, so that an outdated response is ignored
 let readRequest = null; // its AbortController
-let shownLink = ""; // the URL of the place that the grid shows
+let shownLink = ""; // the URL of the place that the grid shows, without its `row`
 let pageTurns = Promise.resolve(); // resolves when all presses of Previous and Next have been handled
-const retries = new Map(); // for "tables" and "rows", the function that repeats what an outage has interrupted
+let hasQueryFailedAgain = false; // whether the shown query has also failed when the page repeated it
 
-// Tells whether a request has failed because the node, or the proxy before it, could not serve at that moment.
-const isOutage = (error) => error instanceof TypeError || [502, 503, 504].includes(error.status);
+const gridLink = (place) => linkTo({ ...place, row: "" });
 
 // Shows a place. The tables are listed when the tab opens, and to find the first one if the place names nothing.
 // A query may be costly, so a visit to another tab does not run it again.
-function showData(place, { isNewView, isResumed }) {
-  if (isNewView || !(place.table || place.sql)) showTables();
+function showData(place, { isNewView, isResumed, isOutdated }) {
+  if (isNewView || isOutdated || !(place.table || place.sql)) showTables();
   markOpenTable();
-  if (place.table) showPage(place);
-  else if (place.sql && !isResumed) showQuery(place);
+
+  const isShown = gridLink(place) === shownLink;
+  const isLoaded = isShown && !isOutdated && (!isNewView || (place.sql && isResumed));
+  if (isLoaded && (!place.row || detailOfRow(place.row))) showDetail();
+  else if (place.table) showPage(place, { isNewView });
+  else if (place.sql) showQuery(place, { isRepeated: isShown && isOutdated });
 }
 
-// Repeats the requests that an outage has interrupted. It is called after each poll that finds the cluster serving.
-function retryData() {
-  if (currentPlace().view !== "data") return;
-  const due = [...retries.values()];
-  retries.clear();
-  for (const retry of due) retry();
+// Goes to a place, and reads it even if the grid shows it already.
+function readAgain(place) {
+  shownLink = "";
+  goTo(place);
+}
+
+// Shows the error of a request in the element `id`. After an outage, the view loads again.
+function showDataError(id, error) {
+  setText(byId(id), error.message);
+  if (isOutage(error)) outdatedViews.add("data");
 }
 
 // --- the list of tables --------------------------------------------------------------------------
@@ -40,9 +48,8 @@ async function showTables() {
   try {
     ({ tables } = await request("/kv"));
   } catch (error) {
-    if (isOutage(error)) retries.set("tables", showTables);
-    else listTables([], []);
-    setText(byId("tables-note"), error.message);
+    if (!isOutage(error)) listTables([], []);
+    showDataError("tables-note", error);
     return;
   }
 
@@ -61,11 +68,11 @@ async function showTables() {
 function listTables(own, internal) {
   const link = (table) =>
     Object.assign(
-      button(visible(table), () => goTo({ view: "data", table })),
+      button(visible(table), () => readAgain({ view: "data", table })),
       { value: table },
     );
-  byId("own-tables").replaceChildren(...own.map(link));
-  byId("internal-tables").replaceChildren(...internal.map(link));
+  rebuildFrom(own, byId("own-tables"), (names) => names.map(link));
+  rebuildFrom(internal, byId("internal-tables"), (names) => names.map(link));
   byId("internal").hidden = !internal.length;
   markOpenTable();
 }
@@ -74,6 +81,7 @@ function markOpenTable() {
   const { table = "" } = currentPlace();
   for (const each of byId("tables").querySelectorAll("button")) each.setAttribute("aria-current", each.value === table);
   if (INTERNAL_TABLE.test(table)) byId("internal").open = true;
+  if (table) byId("sql").placeholder = `SELECT * FROM "${table.replaceAll('"', '""')}" LIMIT 20 -- Ctrl+Enter runs it`;
 }
 
 // --- reading into the grid -----------------------------------------------------------------------
@@ -85,14 +93,16 @@ function allowPaging({ hasPrevious = false, hasNext = false }) {
 }
 
 // Shows the result of `work(signal)` for a place, unless a later read has started in the meantime. Earlier rows of the
-// same place stay until then, dimmed. If an outage interrupts the work, `retry` is called afterwards.
-async function showRead(place, { title, work, show, retry }) {
+// same place stay until then, dimmed. An open row is closed, because its value may be one that a restore has discarded.
+async function showRead(place, { title, work, show }) {
   readRequest?.abort(); // closing the connection ends the node's work on a query
   readRequest = new AbortController();
-  retries.delete("rows");
 
-  if (linkTo(place) !== shownLink) showRows([], []);
-  shownLink = linkTo(place);
+  if (gridLink(place) !== shownLink) showRows([], []);
+  shownLink = gridLink(place);
+  detailOfRow = () => null;
+  showDetail();
+  byId("grid").classList.toggle("stacked", place.table === FAILED_JOBS_TABLE);
   byId("grid").classList.add("outdated");
   byId("filter").hidden = !place.table;
   setText(byId("rows-title"), title);
@@ -109,13 +119,13 @@ async function showRead(place, { title, work, show, retry }) {
 
   setText(byId("rows-note"), "");
   if (error) {
-    setText(byId("rows-error"), error.message);
+    showDataError("rows-error", error);
     allowPaging({});
     if (!isOutage(error)) showRows([], []);
-    else if (retry) retries.set("rows", retry);
   } else {
     byId("grid").classList.remove("outdated");
     show(result);
+    showDetail();
   }
 }
 
@@ -138,24 +148,48 @@ async function readPage({ table, prefix = "", start = "" }, signal) {
   return tuples?.rows.length ? tuples : read(prefix);
 }
 
+// Resolves to the row that the place names, if it exists. Since a link was made, it may have moved to another page.
+async function readOpenRow({ table, row: key }, { rows }, signal) {
+  const isOpen = (row) => row.key === key;
+  if (!key || rows.some(isOpen)) return rows.find(isOpen);
+  return (await scanTable(table, { start: key, limit: 1 }, signal)).rows.find(isOpen);
+}
+
+// Resolves to a sentence that shows how to write a prefix, if this one finds nothing among tuple keys, or else to "".
+async function readPrefixHint({ table, prefix }, { rows }, signal) {
+  if (rows.length || !prefix) return "";
+  const [{ key = "" } = {}] = (await scanTable(table, { limit: 1, keys_only: true }, signal)).rows;
+  if (keyText(key) === key) return "";
+  const example = keyText(key.slice(0, key.indexOf("!") + 1));
+  return `This table has tuple keys. Write a prefix as a JSON array of their first parts, such as ${visible(example)}.`;
+}
+
 // A link may lack the number of a later page.
 const pageNumber = ({ start, page }) => (start ? Math.max(2, parseInt(page) || 0) : 1);
 
-function showPage(place) {
-  if (linkTo(place) !== shownLink) byId("prefix").value = place.prefix ?? "";
-  const show = ({ rows, cursor, storedPrefix }) => {
-    showFields(rows);
+function showPage(place, { isNewView }) {
+  if (gridLink(place) !== shownLink) byId("prefix").value = place.prefix ?? "";
+  const hasFailedJobs = place.table === FAILED_JOBS_TABLE;
+
+  const work = async (signal) => {
+    const page = await readPage(place, signal);
+    return { ...page, open: await readOpenRow(place, page, signal), hint: await readPrefixHint(place, page, signal) };
+  };
+  const show = ({ rows, cursor, storedPrefix, open, hint }) => {
+    showFields(rows, hasFailedJobs ? ["error"] : []);
+    detailOfRow = (key) => {
+      const row = [...rows, open].find((each) => each?.key === key);
+      return row && [keyText(key), indentedJson(row.value)];
+    };
+    if (hasFailedJobs && isNewView) byId("rows").rows[0]?.scrollIntoView({ block: "nearest" });
+
     const keys = storedPrefix === (place.prefix ?? "") ? "" : " of the tuple keys with this prefix";
     const note = `Page ${pageNumber(place)}${keys}. Select a row to see its whole value.`;
-    setText(byId("rows-note"), rows.length ? note : "No rows.");
+    setText(byId("rows-note"), rows.length ? note : `No rows. ${hint}`.trim());
+    if (place.row && !open) setText(byId("rows-error"), `There is no row ${visible(keyText(place.row))}.`);
     allowPaging({ hasPrevious: Boolean(place.start), hasNext: cursor !== null });
   };
-  showRead(place, {
-    title: visible(place.table),
-    work: (signal) => readPage(place, signal),
-    show,
-    retry: () => showPage(place),
-  });
+  showRead(place, { title: visible(place.table), work, show });
 }
 
 function nextPage(place, { cursor }) {
@@ -176,12 +210,12 @@ async function previousPage(place, { storedPrefix }) {
 function turnPage(neighbor) {
   const turn = async () => {
     const read = latestRead;
-    const place = currentPlace();
+    const place = { ...currentPlace(), row: "" };
     const { result } = await read;
     const target = place.table && result && (await neighbor(place, result));
     if (target && read === latestRead && currentPlace().view === "data") goTo(target);
   };
-  pageTurns = pageTurns.then(turn).catch((error) => setText(byId("rows-error"), error.message));
+  pageTurns = pageTurns.then(turn).catch((error) => showDataError("rows-error", error));
 }
 
 // --- a query -------------------------------------------------------------------------------------
@@ -191,24 +225,28 @@ const savedDraft = () => JSON.parse(sessionStorage.getItem(SQL_DRAFT)) ?? { text
 const saveDraft = (query) => sessionStorage.setItem(SQL_DRAFT, JSON.stringify({ text: byId("sql").value, query }));
 
 // A query is repeated only once by itself, because its own cost may be what has ended the request.
-function showQuery(place, { isRetry = false } = {}) {
+function showQuery(place, { isRepeated }) {
+  if (isRepeated && hasQueryFailedAgain) return;
   if (place.sql !== savedDraft().query) {
     byId("sql").value = place.sql;
     saveDraft(place.sql);
   }
-  showRead(place, {
-    title: "Query result",
-    work: (signal) => request("/query", { sql: place.sql }, exactNumbers, signal),
-    show: showResult,
-    retry: isRetry ? null : () => showQuery(place, { isRetry: true }),
-  });
+
+  hasQueryFailedAgain = false;
+  const work = (signal) =>
+    request("/query", { sql: place.sql }, exactNumbers, signal).catch((error) => {
+      hasQueryFailedAgain = isRepeated && isOutage(error);
+      throw error;
+    });
+  showRead(place, { title: "Query result", work, show: showResult });
 }
 
 // A result does not say where a text comes from, so only a column with the name `key` can have tuple keys.
 function showResult({ columns, rows, index, warnings = [] }) {
   const cell = (value, c) => (columns[c].toLowerCase() === "key" && typeof value === "string" ? keyText(value) : value);
   const cells = rows.slice(0, SQL_ROWS_SHOWN).map((row) => row.map(cell));
-  showRows(columns, cells, (n) => [`Row ${n + 1}`, resultRowJson(columns, rows[n])]);
+  showRows(columns, cells, (n) => `${n + 1}`);
+  detailOfRow = (number) => rows[number - 1] && [`Row ${number}`, resultRowJson(columns, rows[number - 1])];
 
   const shown = rows.length > SQL_ROWS_SHOWN ? `; the first ${SQL_ROWS_SHOWN} are shown` : "";
   const summary = `${plural(rows.length, "row")} at index ${formatCount(index)}${shown}.`;
@@ -222,11 +260,11 @@ byId("sql").onkeydown = (event) => {
 };
 byId("sql-form").onsubmit = (event) => {
   event.preventDefault();
-  goTo({ view: "data", sql: byId("sql").value });
+  readAgain({ view: "data", sql: byId("sql").value });
 };
 byId("filter").onsubmit = (event) => {
   event.preventDefault();
-  goTo({ view: "data", table: currentPlace().table, prefix: byId("prefix").value });
+  readAgain({ view: "data", table: currentPlace().table, prefix: byId("prefix").value });
 };
 byId("previous").onclick = () => turnPage(previousPage);
 byId("next").onclick = () => turnPage(nextPage);

@@ -4,6 +4,8 @@ const CELL_CHARS = 200;
 const FIELDS_SHOWN = 20;
 const TAGGED_VALUE = /^\$(bytes|map|float|ext)$/; // types that JSON lacks (format/values.py)
 
+let detailOfRow = () => null; // returns the title and the JSON of the row that the place's `row` names, if it exists
+
 // A JSON.parse reviver that keeps numbers as they were sent. JavaScript would round an integer above 2^53, and show 5.0
 // as 5.
 const exactNumbers = (key, value, context) =>
@@ -28,8 +30,10 @@ function fieldsOf(value) {
 }
 
 // Shows the rows of a table. Each field gets a column, and a value that these do not cover is in the column Value.
-function showFields(rows) {
-  const fields = [...new Set(rows.flatMap(({ value }) => fieldsOf(value)))].slice(0, FIELDS_SHOWN);
+// `firstFields` precede the others.
+function showFields(rows, firstFields) {
+  const found = rows.flatMap(({ value }) => fieldsOf(value));
+  const fields = [...new Set([...firstFields.filter((name) => found.includes(name)), ...found])].slice(0, FIELDS_SHOWN);
   const isCovered = (value) => fieldsOf(value).length && fieldsOf(value).every((name) => fields.includes(name));
   const needsValue = !rows.every(({ value }) => isCovered(value));
 
@@ -40,7 +44,7 @@ function showFields(rows) {
     return [keyText(key), ...values, ...rest, revision, utc(toMillis(time))];
   });
   const columns = ["Key", ...fields, ...(needsValue ? ["Value"] : []), "Revision", "Written"];
-  showRows(columns, cells, (n) => [keyText(rows[n].key), indentedJson(rows[n].value)]);
+  showRows(columns, cells, (n) => rows[n].key);
 }
 
 // Formats a row of a query's result as a JSON object. A repeated name gets a number, as in "total (2)".
@@ -54,34 +58,58 @@ function resultRowJson(columns, cells) {
   return `{\n  ${[...members.values()].join(",\n  ")}\n}`;
 }
 
-// Fills the grid. `detailOf(n)` returns the title and the JSON of row n, which a click shows.
-function showRows(columns, rows, detailOf) {
+// Fills the grid. `nameOf(n)` returns the name of row n in a place.
+function showRows(columns, rows, nameOf) {
   const kind = (value) => (value === null ? "mono quiet" : isNumber(value) ? "mono number" : "mono");
   byId("columns").replaceChildren(
     ...columns.map((name, n) =>
       element("th", { className: rows.some((cells) => isNumber(cells[n])) ? "number" : "" }, visible(name)),
     ),
   );
-  byId("rows").replaceChildren(
-    ...rows.map((cells, number) =>
-      element(
-        "tr",
-        { onclick: () => getSelection().isCollapsed && showDetail(...detailOf(number)) },
-        ...cells.map((value, n) =>
-          element("td", { className: kind(value) }, n ? cellText(value) : button(cellText(value))),
-        ),
-      ),
-    ),
-  );
+
+  const cell = (value, n) => {
+    const made = element("td", { className: kind(value) }, n ? cellText(value) : button(cellText(value)));
+    made.dataset.column = visible(columns[n]);
+    return made;
+  };
+  const row = (cells, number) => {
+    const onclick = (event) => isSelectingText(event) || openRow(nameOf(number));
+    return element("tr", { onclick }, ...cells.map(cell));
+  };
+  byId("rows").replaceChildren(...rows.map(row));
+}
+
+// Tells whether a click on a row has only ended a drag across some of its text.
+function isSelectingText({ target, currentTarget: row }) {
+  const { isCollapsed, anchorNode } = getSelection();
+  return !isCollapsed && row.contains(anchorNode) && !target.matches("button");
 }
 
 // The dialog has an entry in the browser's history, so that Back closes it.
-function showDetail(title, json) {
-  setText(byId("detail-title"), visible(title));
-  setText(byId("detail-text"), visibleLines(json));
-  history.pushState({ isDetail: true }, "");
-  byId("detail").showModal();
+function openRow(row) {
+  history.pushState({ isDetail: true }, "", linkTo({ ...currentPlace(), row }));
+  showDetail();
 }
 
-byId("detail").onclose = () => history.state?.isDetail && history.back();
-addEventListener("popstate", () => byId("detail").close());
+// Opens, updates or closes the dialog, as the place says.
+function showDetail() {
+  const { view, row } = currentPlace();
+  const detail = view === "data" && row && detailOfRow(row);
+  if (!detail) return byId("detail").close();
+
+  const [title, json] = detail;
+  setText(byId("detail-title"), visible(title));
+  setText(byId("detail-text"), visibleLines(json));
+  if (!byId("detail").open) byId("detail").showModal();
+}
+
+// The user's wish to close the dialog only changes the place. The event `close` comes too late to tell who has caused it.
+function leaveDetail(event) {
+  event.preventDefault();
+  byId("detail").close();
+  if (history.state?.isDetail) return history.back();
+  history.replaceState(null, "", linkTo({ ...currentPlace(), row: "" })); // a link has opened it
+  showPlace();
+}
+
+byId("detail").oncancel = byId("detail").onsubmit = leaveDetail;

@@ -4,6 +4,7 @@ const SILENCE_MAX_MS = 10_000;
 
 let isPolling = false;
 let needsToken = false; // polling stops until the user has entered one
+let shownTimeline = ""; // the one from which the views have loaded their content
 
 // --- polling -------------------------------------------------------------------------------------
 
@@ -21,11 +22,16 @@ async function refresh() {
   status = await watchedRequest("/admin/status?cached=true");
   if (document.hidden) return; // it was hidden during the request
   showStatus();
+  const isServing = Boolean(status.members) && status.verdict !== "DOWN";
+  // A restore can happen between two polls, or while this tab is in the background.
+  if (!isServing || status.timeline !== shownTimeline) outdateAllViews();
+  shownTimeline = status.timeline;
+
   const wasHidden = byId("main").hidden;
   byId("main").hidden = byId("tabs").hidden = !status.members; // a node that has not joined knows only its reason
   if (wasHidden) showPlace();
   if (!byId("login").hidden) closeSignIn();
-  if (status.members && status.verdict !== "DOWN") retryData();
+  if (isServing) renewPlace();
 
   const metrics = await watchedRequest("/metrics");
   const started = /^process_start_time_seconds .+$/m.exec(metrics)?.[0];
@@ -46,7 +52,7 @@ async function refresh() {
 }
 
 async function poll() {
-  if (needsToken) return;
+  if (needsToken || document.body.hidden) return; // a hidden body awaits its reload
   // A hidden tab does not poll, but its title and icon are still visible.
   if (document.hidden) showVerdict("stale", "NOT UPDATED", "this tab was in the background");
   if (isPolling || document.hidden) return;
@@ -56,10 +62,11 @@ async function poll() {
     await refresh();
   } catch (error) {
     if (error.status === 401 || (error.status === 403 && token)) {
-      openSignIn(token ? "needs another token" : "needs a token");
-      forgetLoadedData();
+      if (hasLoaded) forgetLoadedData();
+      else openSignIn(token ? "needs another token" : "needs a token");
     } else {
-      showFailure(error.status ? "REFUSED" : "NO RESPONSE", error.message);
+      outdateAllViews();
+      showFailure(isOutage(error) || !error.status ? "NO RESPONSE" : "REFUSED", error.message);
     }
   }
   byId("logout").hidden = !token || !byId("login").hidden;

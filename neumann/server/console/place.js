@@ -6,6 +6,8 @@
 
 const VIEWS = ["overview", "data", "changes"];
 
+const outdatedViews = new Set(); // these load their content again when they are shown next
+
 function currentPlace() {
   const [, name, parameters] = /^#?([^?]*)\??(.*)$/s.exec(location.hash);
   const view = VIEWS.includes(name) ? name : "overview";
@@ -31,8 +33,8 @@ function goTo(place) {
 
 const tabOf = (view) => byId("tabs").children[VIEWS.indexOf(view)];
 
-// Shows what the URL names. A view is told if its tab opens (`isNewView`), and if that is at the place where the user
-// has left it (`isResumed`).
+// Shows what the URL names. A view is told if its tab opens (`isNewView`), if that is at the place where the user has
+// left it (`isResumed`), and if what it has loaded may be out of date (`isOutdated`).
 function showPlace() {
   const place = currentPlace();
   const isNewView = byId(`${place.view}-view`).hidden;
@@ -42,12 +44,28 @@ function showPlace() {
     byId(`${view}-view`).hidden = view !== place.view || byId("main").hidden;
   }
   if (place.view !== "changes") cancelSummary();
+  if (place.view !== "data") byId("detail").close();
   if (byId("main").hidden) return;
 
   tabOf(place.view).href = linkTo(place);
-  if (place.view === "data") showData(place, { isNewView, isResumed });
-  else if (place.view === "changes") showChanges(place, { isNewView, isResumed });
-  else drawTimelines();
+  if (document.activeElement.closest("main > [hidden]")) tabOf(place.view).focus(); // a link has led to another view
+
+  const show = { overview: showOverview, data: showData, changes: showChanges }[place.view];
+  show(place, { isNewView, isResumed, isOutdated: outdatedViews.delete(place.view) });
+}
+
+// --- loading again -------------------------------------------------------------------------------
+
+// Tells whether a request has failed because the node, or the proxy before it, could not serve at that moment.
+const isOutage = (error) => error instanceof TypeError || [502, 503, 504].includes(error.status);
+
+function outdateAllViews() {
+  for (const view of VIEWS) outdatedViews.add(view);
+}
+
+// Loads the open view again if it is outdated. It is called after each poll that finds the cluster serving.
+function renewPlace() {
+  if (outdatedViews.has(currentPlace().view)) showPlace();
 }
 
 addEventListener("hashchange", showPlace);

@@ -15,6 +15,11 @@ function failedJobsLink(queue, count) {
   return element("a", { href, className: "trouble", title: "Show the errors of these jobs" }, formatCount(count));
 }
 
+function retryCommand(queue) {
+  const words = queue.startsWith("-") ? ["--retry-all", "--", queue] : [queue, "--retry-all"];
+  return adminCommand("jobs", ...words);
+}
+
 function showQueues(metrics) {
   const queues = new Map();
   for (const [, label, state, number] of metrics.matchAll(JOB_SAMPLE)) {
@@ -32,7 +37,7 @@ function showQueues(metrics) {
         state === "failed" && jobs.failed ? failedJobsLink(labelText(label), jobs.failed) : formatCount(jobs[state]),
         "number",
       ]),
-      [jobs.waiting ? duration(jobs.oldest * 1000) : "-", "number"],
+      [jobs.waiting ? duration(jobs.oldest * 1000) : "-", "number spare"],
     ]),
   );
   setText(
@@ -45,7 +50,10 @@ function showQueues(metrics) {
       .join(" "),
   );
 
-  byId("failed-jobs").hidden = ![...queues.values()].some((jobs) => jobs.failed);
+  const failing = [...queues].filter(([, jobs]) => jobs.failed).map(([label]) => labelText(label));
+  byId("failed-jobs").hidden = !failing.length;
   setText(byId("failed-jobs-command"), adminCommand("jobs", "--failed"));
   setText(byId("failed-jobs-token"), tokenAdvice("jobs", "read"));
+  rebuildFrom(failing.map(retryCommand), byId("retry-commands"), (commands) => commands.map(commandBox));
+  setText(byId("retry-token"), tokenAdvice("jobs", "write"));
 }
