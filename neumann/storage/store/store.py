@@ -18,7 +18,7 @@ calls `adopt` once checkpoint.py has written that snapshot.
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import accumulate
 from typing import NamedTuple, NoReturn
 
@@ -180,18 +180,29 @@ class LsmTree:
 
     def get_some(self, rows: Sequence[str], bytes_max: int) -> list[Version | None]:
         """Return the same versions as `peek_some`, but read the disk if necessary. Thread-safe."""
-        versions: list[Version | None] = []
-        size = 0
-        for row in rows:
-            version = self.get(row)
-            if version is None or (value := version[0]) is None:
-                versions.append(None)
-                continue
-            versions.append(version)
-            size += len(value)
-            if size > bytes_max:
-                break
-        return versions
+        return _live_versions(map(self.get, rows), bytes_max)
+
+    def get_some_later(self, rows: Sequence[str], bytes_max: int) -> Callable[[], list[Version | None]]:
+        """Return a function with which any thread can later read what `get_some` would return now.
+
+        Call this on the event loop, between two frames. The function reads each block at most once, unless
+        the values exceed `bytes_max`.
+        """
+        cache_version, levels = self.rows.version, self._levels
+        known = {row: version for row in rows if (version := self._find_in_memory(row, levels)) is not None}
+        files = View({}, (), levels.tables)
+
+        def read() -> list[Version | None]:
+            size = 0
+            for row, version in files.get_many(row for row in rows if row not in known):
+                known[row] = version
+                self._cache_row(row, version, cache_version)
+                size += len(version[0] or b"")
+                if size > bytes_max:  # The pass has its own order, so it may have skipped an earlier row.
+                    return _live_versions((known.get(row) or files.get(row) for row in rows), bytes_max)
+            return _live_versions(map(known.get, rows), bytes_max)
+
+        return read
 
     def get(self, row: str) -> Version | None:
         """Return the same version as `peek`, but read the disk if necessary. Thread-safe."""
@@ -231,11 +242,6 @@ class LsmTree:
         microseconds for 10,000 rows.
         """
         return self._view(self.active.rows.copy())
-
-    def view_of(self, rows: Iterable[str]) -> View:
-        """Return a `view` in which only these rows may be read. It copies no other row of the memtable."""
-        written = self.active.rows
-        return self._view({row: written[row] for row in rows if row in written})
 
     def peek_scan(
         self, start: str, stop: str, limit: int, reverse: bool, bytes_enough: int
@@ -355,3 +361,18 @@ class LsmTree:
 
 
 __all__ = ["COLD", "LsmTree"]
+
+
+def _live_versions(newest: Iterable[Version | None], bytes_max: int) -> list[Version | None]:
+    """Replace tombstones by None. Stop after the version with which the values exceed `bytes_max`."""
+    versions: list[Version | None] = []
+    size = 0
+    for version in newest:
+        if version is None or (value := version[0]) is None:
+            versions.append(None)
+            continue
+        versions.append(version)
+        size += len(value)
+        if size > bytes_max:
+            break
+    return versions

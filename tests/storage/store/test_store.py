@@ -38,6 +38,10 @@ def flush(directory: str, store: LsmTree, frozen: FrozenMemtable) -> None:
 
 def check_lookups(store: LsmTree, view: View, model: Rows, rng: random.Random) -> None:
     """Assert that single rows, present or not, and all rows together are read as the model has them."""
+    for bytes_max in (0, 100, NO_BYTE_LIMIT):
+        rows = rng.choices([*model, "t\0none", "a", "zz"], k=rng.choice((2, 40)))
+        assert store.get_some_later(rows, bytes_max)() == store.get_some(rows, bytes_max)
+
     for row in rng.choices([*model, "t\0none", "a", "zz"], k=20):
         expected = model.get(row)
         assert store.peek(row) in (expected, COLD)
