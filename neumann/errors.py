@@ -35,6 +35,10 @@ class NeumannError(Exception):
     def remedy(self, text: str) -> None:
         self._remedy = text
 
+    def add_steps(self, *steps: str) -> None:
+        """Append steps to the remedy, for a caller that knows more than the code that has failed."""
+        self._remedy = "; ".join(filter(None, [self._remedy, *steps]))
+
     def __str__(self) -> str:
         return end_lines_at_commands(f"{self.message}; {self.remedy}" if self._remedy else self.message)
 
