@@ -22,6 +22,10 @@ from tests.support.bits import flip
 
 Incident = Callable[[LoneStore], set[str]]
 INCIDENTS: dict[str, Incident] = {}
+HARMLESS = {"reader_has_closed"}
+"""The incidents after which nothing may complain."""
+DIVERGED = {"old_image_with_a_write_of_its_own"}
+"""The incidents in which only a new repository can keep the directory. All others must end by commands."""
 
 
 def incident(function: Incident) -> Incident:

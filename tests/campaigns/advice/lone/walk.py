@@ -15,7 +15,7 @@ from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
-from tests.campaigns.advice.lone.incidents import INCIDENTS
+from tests.campaigns.advice.lone.incidents import DIVERGED, HARMLESS, INCIDENTS
 from tests.campaigns.advice.lone.stores import KINDS, TABLE, LoneStore, keys_of, replace_tree
 from tests.support.cluster import BIN, run
 
@@ -55,12 +55,11 @@ class DeadEndError(Exception):
 def commands_in(complaint: str) -> list[str]:
     """Return the commands that can be pasted as they are, and that change something."""
     printed = dict.fromkeys(command.strip() for command in _COMMAND.findall(complaint))
-    commands = [
+    return [
         command
         for command in printed
         if _name_of(command) not in _ONLY_LOOKING | _NEEDS_MORE and not _PLACEHOLDER.search(command)
     ]
-    return [*commands, _CHANGE_PROTECT] if _NEW_REPOSITORY.search(complaint) else commands
 
 
 def _name_of(command: str) -> str:
@@ -84,7 +83,7 @@ def explore(kind: str, incident: str, directory: Path) -> Result:
     pending: list[tuple[int, ...]] = [()]
     walks = 0
     while pending:
-        walk = _Walk(store, pending.pop(0), story)
+        walk = _Walk(store, incident, pending.pop(0), story)
         walks += 1
         story.append(f"--- walk {walks}")
         replace_tree(saved, store.root)
@@ -109,9 +108,10 @@ class _Walk:
         other_ways: The plans for the commands that this walk has passed over.
     """
 
-    def __init__(self, store: LoneStore, planned: tuple[int, ...], story: list[str]) -> None:
+    def __init__(self, store: LoneStore, incident: str, planned: tuple[int, ...], story: list[str]) -> None:
         self.other_ways: list[tuple[int, ...]] = []
         self._store = store
+        self._incident = incident
         self._planned = planned
         self._story = story
         self._taken: tuple[int, ...] = ()
@@ -120,6 +120,9 @@ class _Walk:
     def run(self) -> str:
         """Follow the complaints to their end, and return the rows. Raises DeadEndError."""
         complaint = self._complaint()
+        if complaint and self._incident in HARMLESS:
+            raise DeadEndError(f"a harmless event needs an operator: {complaint}")
+
         while complaint:
             self._story.append(complaint)
             if self._pasted.total() == COMMANDS_MAX:
@@ -131,9 +134,16 @@ class _Walk:
         self._require_protection(rows)
         return rows
 
+    def _offers(self, complaint: str) -> list[str]:
+        """Return the steps that a complaint offers. One that has not helped before is not repeated."""
+        steps = commands_in(complaint)
+        if self._incident in DIVERGED and _NEW_REPOSITORY.search(complaint):
+            steps.append(_CHANGE_PROTECT)
+        return [step for step in steps if not self._pasted[step]]
+
     def _choose(self, complaint: str) -> str:
-        """Return the command to paste next. One that has not helped before is not repeated."""
-        commands = [command for command in commands_in(complaint) if not self._pasted[command]]
+        """Return the command to paste next."""
+        commands = self._offers(complaint)
         if not commands:
             raise DeadEndError(f"there is no command to paste: {complaint}")
         if len(commands) == 1:
@@ -175,7 +185,7 @@ class _Walk:
         since_s = time.monotonic()
         while (status := self._store.status())["verdict"] != "SAFE":
             trouble = f"{status['verdict']}: {status['reason']}; {status['remedy']}"
-            commands = [command for command in commands_in(trouble) if not self._pasted[command]]
+            commands = self._offers(trouble)
             if commands != offered:
                 offered, since_s = commands, time.monotonic()
             if time.monotonic() - since_s > (LASTING_S if offered else PATIENCE_S):
