@@ -5,6 +5,7 @@ The events are:
     - clean restarts, on the same disk or on an empty one
     - kills at any moment, each followed by a restart on the same disk
     - deployments to another machine, outside an outage
+    - readers on another machine that open, read and close the store while it is stopped, outside an outage
 
 No start, write or stop may fail, and no acknowledged write may be lost. Afterwards the store must be SAFE,
 and its repository must pass the checks.

@@ -52,7 +52,13 @@ class Scenario:
         self._serials = itertools.count(1)
 
     async def run(self):
-        episodes = [self.restart, self.kill, self.kill_while_stopping, self.kill_while_starting]
+        episodes = [
+            self.restart,
+            self.read_elsewhere,
+            self.kill,
+            self.kill_while_stopping,
+            self.kill_while_starting,
+        ]
         if self.restores:
             episodes += [self.restart_without_a_volume, self.deploy, self.deploy_with_overlap]
 
@@ -82,6 +88,18 @@ class Scenario:
         await self.pause()
         await self.open(self.instance.machine)
 
+    async def read_elsewhere(self):
+        """Let one or two readers visit the stopped store, which then returns to its own directory."""
+        await self.stop()
+        await self.outages.wait_for_end()
+        home = self.instance.machine
+
+        for _ in range(self.random.randint(1, 2)):
+            await self.serve_from(self.start(self.other_machine(home), restores=True))
+            await self.pause()
+            await self.close(self.instance)
+        await self.open(home)
+
     async def kill(self):
         await self.kill_and_restart(self.instance)
 
@@ -105,12 +123,12 @@ class Scenario:
         """Stop the old instance, and then start the new one."""
         await self.outages.wait_for_end()
         await self.close(self.instance)
-        await self.serve_from(self.start(self.other_machine()))
+        await self.serve_from(self.start(self.other_machine(self.instance.machine)))
 
     async def deploy_with_overlap(self):
         """Start the new instance, and keep writing on the old one until the new one has reported ready."""
         await self.outages.wait_for_end()
-        new = self.start(self.other_machine())
+        new = self.start(self.other_machine(self.instance.machine))
         stops_s = self.world.loop.time() + self.random.uniform(0, _OVERLAP_S_MAX)
         while self.world.loop.time() < stops_s or not new.has_met_holder:
             require(self.world.loop.time() < stops_s + _OVERLAP_S_MAX, "stalled rollout", new.name)
@@ -122,9 +140,9 @@ class Scenario:
 
     # --- their steps ---------------------------------------------------------------------------------
 
-    def other_machine(self):
-        """Return a machine that is off. It is new, or has the outdated directory of an earlier instance."""
-        machine = self.random.choice([machine for machine in self.world.machines if not machine.is_up])
+    def other_machine(self, own):
+        """Return a machine other than `own`. It is empty, or has the directory of an earlier instance."""
+        machine = self.random.choice([machine for machine in self.world.machines if machine is not own])
         if self.random.random() < 0.5:
             self.world.lose_volume(machine)
         return machine
@@ -132,9 +150,10 @@ class Scenario:
     async def pause(self):
         await asyncio.sleep(self.random.choice((0, 1, 15, 60)) * self.random.random())
 
-    def start(self, machine):
+    def start(self, machine, *, restores=False):
+        """Start an instance. With `restores`, it has `restore_if_missing` in every seed."""
         random = Random(self.random.getrandbits(64))
-        instance = UnattendedInstance(machine, self.world.bucket, random, restores=self.restores)
+        instance = UnattendedInstance(machine, self.world.bucket, random, restores=restores or self.restores)
         self.outages.connect(instance.link)
         self.world.note("start", machine.name)
         return instance
