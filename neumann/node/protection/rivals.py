@@ -27,7 +27,9 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from neumann.backends.base import Backend, Entry
+from neumann.backup import readers
 from neumann.backup.archive.log_keys import NO_END, after_index, first_index_of, parse_name
+from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.standing import Standing, standing_of
 from neumann.errors import NeumannError, Unavailable
@@ -35,6 +37,7 @@ from neumann.format import names
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.status import Problem
 from neumann.node.lifecycle import seen_rivals
+from neumann.node.lifecycle.host import SoleWriter
 from neumann.node.protection import log_files, second_writer
 from neumann.node.protection.failures import Failures
 from neumann.node.protection.hedging import Calls
@@ -94,6 +97,7 @@ class Rivals:
         stream: Stream,
         calls: Calls,
         failures: Failures,
+        writer: SoleWriter | None,
     ) -> None:
         self.standing: Standing | None = None
         self.index = 0
@@ -105,6 +109,7 @@ class Rivals:
         self._stream = stream
         self._calls = calls
         self._failures = failures
+        self._writer = writer
 
         # What earlier looks have learned.
         self._others = _NO_OTHERS
@@ -286,9 +291,31 @@ class Rivals:
     def _decide(self) -> Standing:
         """Resolve `latest`, and record any rivals on the disk before they can be reported. This blocks."""
         standing = standing_of(self._repository(), self._history.timeline)
+        if standing.problem is not None and self._retire_readers():
+            standing = standing_of(self._repository(), self._history.timeline)
         if standing.rivals:
             seen_rivals.record(self._replica.env.disk, self._replica.paths, standing.rivals)
         return standing
+
+    def _retire_readers(self) -> bool:
+        """Retire the later timelines if all are readers' (backup/readers.py), and return whether they were.
+
+        A start does that itself, unless an outage has kept it from comparing its directory. This blocks.
+        """
+        replica, writer = self._replica, self._writer
+        if writer is None or writer.has_lost or replica.config.node.others or replica.raft.memberships.others:
+            return False
+
+        repository = self._repository()
+        found = readers.readers_since(
+            repository, open_log(repository), self._history, replica.raft.last.index
+        )
+        if not found:
+            return False
+        if not writer.is_holder:  # Another instance may be restoring a reader's timeline.
+            raise Unavailable("a reader has opened the store, and this instance is not its writer again yet")
+        readers.retire_readers(repository, found, replica.env.clock.wall_ns())
+        return True
 
     def _list_and_classify(
         self, earlier: dict[str, Entry], after: str, pushed: int

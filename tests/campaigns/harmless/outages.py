@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import math
 
+from tests.campaigns.instances.writers import NOTICE_S
+
 OUTAGE_S_MAX = 20.0
 
 
@@ -47,7 +49,8 @@ class Outages:
             self._requests_left = math.inf
 
     async def wait_for_end(self):
-        await asyncio.sleep(self.left_s + 0.01)
+        """Wait until the last outage is over, and the running instance has had time to notice that."""
+        await asyncio.sleep(max(self._ends_s + NOTICE_S - self._world.loop.time(), 0.0))
 
     def _count_request(self, operation, key):
         self._requests_left -= 1
