@@ -38,12 +38,17 @@ def readers_since(
             return False
 
         # A run after the recorded close has logged its election, and so has moved the end of the log.
-        closed_index = ProbeCache.read(repository, timeline).closed_index
-        is_closed = 0 < closed_index == last_index(archive, timeline)
-        return is_closed and writes_in(archive, Span(timeline, other.base.index, closed_index)) is Writes.NONE
+        closed = closed_index(repository, timeline)
+        is_closed = 0 < closed == last_index(archive, timeline)
+        return is_closed and writes_in(archive, Span(timeline, other.base.index, closed)) is Writes.NONE
 
     later = timelines.competitors(archive, history.timeline)
     return later if all(map(is_reader, reversed(later))) else []
+
+
+def closed_index(repository: RepositoryFiles, timeline: Timeline) -> int:
+    """Return the index at which the timeline's instance has last recorded its close, or 0."""
+    return ProbeCache.read(repository, timeline).closed_index
 
 
 def retire_readers(repository: RepositoryFiles, readers: Sequence[Timeline], now_ns: int) -> None:

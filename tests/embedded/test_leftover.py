@@ -258,6 +258,8 @@ def test_a_corrupt_record_of_rivals_is_refused_until_it_is_deleted():
 def test_a_directory_is_kept_if_the_repository_has_lost_its_write_but_not_the_log_around_it():
     # C restores. B then writes a row, and uploads it in the first of two more runs.
     run_on("C")
+    for record in Path("repo/records/log").glob("seals-*"):
+        record.unlink()  # as if C had been killed, so that it does not count as a reader
     write_locally("B", "late")
     for _ in range(2):
         with pytest.raises(WrongHistory):
