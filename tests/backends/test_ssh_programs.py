@@ -12,6 +12,7 @@ import shlex
 import pytest
 
 from neumann.backends import ssh
+from neumann.backends.outages import is_outage
 from neumann.errors import Unavailable
 from tests.backends.conftest import UUTILS
 from tests.support import programs
@@ -119,6 +120,18 @@ def test_uutils_syncs_the_whole_host_unless_it_runs_on_linux(backend, install, t
     assert backend.sync("a")
     assert (tmp_path / "calls").read_text().splitlines() == ["", ""]  # two calls without arguments
     assert [record.levelname for record in caplog.records] == ["WARNING"]
+
+
+@pytest.mark.parametrize(
+    ("message", "may_end"), [("Connection refused", True), ("Permission denied (publickey).", False)]
+)
+def test_an_unreachable_host_is_an_outage_and_a_refused_login_is_not(backend, install, message, may_end):
+    install("ssh", f"echo '{message}' >&2; exit 255")
+
+    with pytest.raises(Unavailable) as raised:
+        backend.append("a", b"more", 1)
+
+    assert is_outage(raised.value) is may_end
 
 
 def test_a_refused_login_does_not_block_the_next_one(backend, install, login, tmp_path):
