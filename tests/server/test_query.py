@@ -65,7 +65,7 @@ async def test_limits(cities: Web) -> None:
 REFUSED: list[Any] = [
     ({"sql": "SELECT COUNT(*) FROM ..."}, "tables here: cities"),
     ({"sql": "SELECT * FROM towns"}, "tables here: cities"),
-    ({"sql": "DELETE FROM cities"}, "may not be modified"),
+    ({"sql": "DELETE FROM cities"}, "reads rows and does nothing else"),
     ({"sql": "SELECT ?", "params": [2**63]}, "beyond 64 bits"),
     ({"sql": "SELECT ?", "params": [[1]]}, "not a number"),
     ({"sql": "SELECT ?", "params": 1}, "params must be"),

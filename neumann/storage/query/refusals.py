@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 from neumann.errors import BadInput, NeumannError, TooLarge
-from neumann.storage.query.database import LIKE_PATTERN_BYTES_MAX, Database, list_names
+from neumann.storage.query.database import (
+    HOW_TO_WRITE,
+    LIKE_PATTERN_BYTES_MAX,
+    ONLY_READS,
+    Database,
+    list_names,
+)
 from neumann.storage.query.execution import as_written
 
 OUT_OF_MEMORY = "the running queries need more memory than SQL may use"
+_WRITE = re.compile(r"table .* may not be modified|virtual tables may not be \w+", re.DOTALL)
+"""SQLite refuses these writes before it asks the authorizer in database.py."""
 
 
 def refusal(engine: Any, error: Exception, database: Database) -> NeumannError:
@@ -25,6 +34,13 @@ def refusal(engine: Any, error: Exception, database: Database) -> NeumannError:
     if "no such column" in text:
         columns = [f"{table} has {list_names(names)}" for table, names in database.declared.items()]
         return BadInput(f"SQL: {text}", remedy="; ".join(columns))
+    if text.startswith("ambiguous column name: "):
+        column = text.partition(": ")[2].rpartition(".")[2]
+        example = f"a.{column}" if column.isidentifier() else f'a."{column}"'
+        remedy = f"give each table its own alias, as in FROM t AS a, and write {example}"
+        return BadInput(f"SQL: {text}", remedy=remedy)
+    if _WRITE.fullmatch(text):
+        return BadInput(ONLY_READS, remedy=HOW_TO_WRITE)
     if text == "LIKE or GLOB pattern too complex":
         message = f"a pattern of LIKE or GLOB has more than {LIKE_PATTERN_BYTES_MAX} bytes"
         return TooLarge(message, remedy="shorten it, or compare with = or instr")
