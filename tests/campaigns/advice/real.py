@@ -20,6 +20,7 @@ from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from neumann.remedy import UNKNOWN_CONFIG
 from tests.campaigns.advice.decoy import Decoy
 from tests.campaigns.advice.rules import needless_starts
 from tests.campaigns.advice.simulated import Outcome
@@ -349,12 +350,9 @@ class RealDeadEnd:
             if member.is_running():
                 self._do_step(Step("type", (member.id,), f"reload {config_option(member)}"), member)
         elif step.action == "type":
-            # A command for a node that has not reported its options has the path of another's configuration,
-            # which cannot be the same on one machine. The operator corrects that, and confirms any prompt.
-            words = step.words
-            if words.startswith(("member-add", "reload")):
-                for other in self.cluster.members:
-                    words = words.replace(config_option(other), config_option(member))
+            # A command for a node that has not reported its options has a placeholder for its configuration.
+            # The operator fills that in, and confirms any prompt.
+            words = step.words.replace(f"--config {UNKNOWN_CONFIG}", config_option(member))
             yes = "" if words.startswith(("member-", "reload")) else " --yes"
             ended = self._shell(f"neumann-admin {words}{yes}")
             output = (ended.out + ended.err).strip().replace("\n", " | ")
