@@ -337,9 +337,15 @@ def test_it_loads_again_after_an_outage(browser, tmp_path):
         member.must_request("POST", "/kv", {"ops": [{"put": row} for row in rows]})
         open_link(browser, member.admin_url, table="orders", start=f"{PAGE_ROWS:03}")
 
-        # Previous fails during the outage. A phone that is scrolled down shows why.
+        # The rows that are loaded can be opened during the outage, also after one was closed.
         member.stop()
         browser.wait("verdict.innerText == 'NO RESPONSE'")
+        for _ in range(2):
+            assert open_first_row(browser) == (f"{PAGE_ROWS:03}", "kept")
+            browser.press(ESCAPE)
+            browser.wait("!detail.open && !location.hash.includes('row=')")
+
+        # Previous fails. A phone that is scrolled down shows why.
         browser.click("#previous")
         errors = "document.querySelectorAll('#tables-note:not(:empty), #rows-error:not(:empty)').length"
         browser.wait(f"{errors} == 1")

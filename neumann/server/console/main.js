@@ -4,7 +4,7 @@ const SILENCE_MAX_MS = 10_000;
 
 let isPolling = false;
 let needsToken = false; // polling stops until the user has entered one
-let shownTimeline = ""; // the one from which the views have loaded their content
+let shownTimeline = ""; // the one from which the views have loaded their content, or "" during an outage
 
 // --- polling -------------------------------------------------------------------------------------
 
@@ -23,9 +23,10 @@ async function refresh() {
   if (document.hidden) return; // it was hidden during the request
   showStatus();
   const isServing = Boolean(status.members) && status.verdict !== "DOWN";
-  // A restore can happen between two polls, or while this tab is in the background.
-  if (!isServing || status.timeline !== shownTimeline) outdateAllViews();
-  shownTimeline = status.timeline;
+  // A restore can happen between two polls, or while this tab is in the background. During an outage, the views keep
+  // what they have loaded, because they could not replace it.
+  if (isServing && status.timeline !== shownTimeline) outdateAllViews();
+  shownTimeline = isServing ? status.timeline : "";
 
   const wasHidden = byId("main").hidden;
   byId("main").hidden = byId("tabs").hidden = !status.members; // a node that has not joined knows only its reason
@@ -65,7 +66,7 @@ async function poll() {
       if (hasLoaded) forgetLoadedData();
       else openSignIn(token ? "needs another token" : "needs a token");
     } else {
-      outdateAllViews();
+      if (isOutage(error)) shownTimeline = "";
       showFailure(isOutage(error) || !error.status ? "NO RESPONSE" : "REFUSED", error.message);
     }
   }
