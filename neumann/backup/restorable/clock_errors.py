@@ -89,7 +89,9 @@ class ClockError(NamedTuple):
 def clock_errors(catalog: Catalog, history: History, index: int = 0) -> list[ClockError]:
     """Return the clock errors of the last timeline of `history`, from `index` on."""
     record = history.records[-1]
-    marks = [TimeMark(record.base_index, record.fork_time_ns, clock_ns=0, error_ns=0)]
+    # The log of a new cluster begins at the clock's time, even if its original was ahead.
+    first_ns = record.fork_time_ns if record.parent else min(record.fork_time_ns, record.time_ns)
+    marks = [TimeMark(record.base_index, first_ns, clock_ns=0, error_ns=0)]
     marks += [TimeMark(*seal) for seal in catalog.seals(history.timeline, index)]
     return find_stretches(marks, record.time_ns)
 
