@@ -12,6 +12,7 @@ import pytest
 
 from neumann.backends.router import Backends
 from neumann.backup.archive import claim
+from neumann.backup.archive.ownership import owners_of
 from neumann.backup.archive.writer import ensure_history
 from neumann.backup.data_directory.adopt import INDEX_JUMP, Fork, empty_base, rebase
 from neumann.errors import Corrupt, WrongHistory
@@ -121,6 +122,19 @@ def test_a_leader_leaves_a_repository_with_only_another_clusters_backup_alone(ki
         ensure_history(backend, new_history(1), is_new=True)
 
     assert storage.objects == before
+
+
+def test_a_history_file_in_cold_storage_does_not_hide_the_owner():
+    """Bug: its error ended `expire` and `backup-delete`, although other files name the owner."""
+    storage = Storage()
+    backend = backend_on(storage)
+    history = new_history(1)
+    ensure_history(backend, history, is_new=True)
+
+    storage.cold.update(key for key in storage.objects if key.endswith(".history"))
+
+    assert storage.cold
+    assert owners_of(backend) == {history.cluster_id}
 
 
 def test_a_corrupt_claim_is_not_taken_over():
