@@ -215,10 +215,10 @@ class Excuses:
     def _cutoff_ns(self) -> int:
         """The time before which retention promises no point in time, or 0 if its limits are unknown."""
         try:
-            keep = limits.as_keep(limits.for_expiry(self._repository, self._explicit))
+            days = limits.days_for_check(self._repository, self._explicit)
         except Corrupt:  # The record may have a longer limit. Checks report it.
             return 0
 
         # A backup from a clock that was ahead must not make recent log look old.
         newest_ns = max((backup.time_ns for backup in self._backups), default=0)
-        return min(newest_ns, self._now_ns) - keep.full_days * DAY_NS
+        return min(newest_ns, self._now_ns) - days * DAY_NS

@@ -5,6 +5,7 @@ The fixture `months` (three daily backups) and the FAULTS come from loss_faults.
 
 import re
 import shlex
+import shutil
 from dataclasses import replace
 
 import pytest
@@ -160,6 +161,35 @@ def test_the_lost_end_of_an_earlier_timeline_can_be_given_up(months, tmp_path, l
         Repository(months.path).restore(tmp_path / "restored", until="latest", timeline=old_timeline)
 
 
+def test_the_log_of_a_lost_latest_timeline_cannot_be_given_up(months, tmp_path):
+    """Bug: after the printed command, a copy succeeded although its `latest` was the abandoned timeline."""
+    months.restore(months.repository().backups()[1].published.index)
+    months.pass_days(1)
+    assert passes(months)
+    timeline, index = names.parse_segment(log_of(months, 2)[-1].name)
+    for backup in months.repository().backups():
+        if backup.manifest.history.timeline == timeline:
+            shutil.rmtree(backup.published.path)
+            months.repository().remove_record("backup", backup.id)
+    for path in (months.path / "wal").glob("00000002-*"):
+        path.unlink()
+
+    assert not verify(months.repository(), FULL).lost_log
+    with pytest.raises(RefusedByState):
+        manage.give_up_log(months.repository(), [LostRange(timeline, index, index)])
+    assert not copy_to(months, tmp_path / "copy").ok
+
+
+def test_a_check_of_the_log_alone_prints_the_check_that_knows_the_accepted_gap(months, monkeypatch):
+    FAULTS["gap"](months)
+    give_up(months)
+
+    failed = run_admin(["wal-verify", "--wal-dir", months.path / "wal"], {}, monkeypatch)
+
+    [command] = re.findall(r"neumann-admin (wal-verify [^;\n]*)", failed.err)
+    assert run_admin(shlex.split(command), {}, monkeypatch).code == 0
+
+
 # --- log that is older than retention ------------------------------------------------------------
 
 
@@ -207,6 +237,25 @@ def test_the_window_is_that_of_expire(aged):
 
     assert not verify(repository, QUICK).ok
     assert verify(repository, QUICK._replace(limits=limits.options(30, None, None))).ok
+
+
+@pytest.mark.parametrize("interface", ["cli", "python"])
+def test_log_that_the_last_expire_has_kept_is_not_too_old(aged, monkeypatch, interface):
+    """Bug: checks did not know of `expire --keep-days 60`, and passed after the loss of log that it kept."""
+
+    def expire(days):
+        if interface == "python":
+            Repository(aged.path).expire(confirm=True, keep_days=days)
+        else:
+            words = ["expire", "--repo", aged.path, "--confirm", "--keep-days", days]
+            assert run_admin(words, {}, monkeypatch).code == 0
+
+    expire(60)
+    segment_with(aged, b"k2").unlink()
+    assert not verify(aged.repository(), QUICK).ok
+
+    expire(30)
+    assert verify(aged.repository(), QUICK).ok
 
 
 def test_the_pruned_log_of_a_timeline_that_ended_long_ago_is_no_loss(months, tmp_path):
