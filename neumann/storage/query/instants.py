@@ -59,8 +59,8 @@ def _in_utc(text: str) -> str:
         parsed = datetime.fromisoformat(text)
         if parsed.tzinfo:
             parsed = parsed.astimezone(UTC)
-    except (ValueError, OverflowError):
-        return text
+    except (ValueError, OverflowError):  # A bound such as 24:00 must still follow the times of its day.
+        return text.replace(" ", "T")
     return f"{parsed.isoformat()[:19]}.{match['fraction'] or '':0<9}Z"  # A datetime has no nanoseconds.
 
 
@@ -145,6 +145,9 @@ def _find_offsets(sql: str, columns: Collection[str], names: set[str]) -> list[i
                 group.clause = word
         elif word == _COLLATION_WORD:  # nested_times.py has found a time here.
             group.has_time = True
+            around = groups[-2] if group.opener.endswith("_extract") else group
+            if around.opener == "in" and around.columns is None:
+                offsets.add(around.left_end)
         elif not group.clause and group.opener and after in (",", ")"):  # as in WITH c(a, b) AS
             names.update(map(fold, names_in(word)))
         elif name_of(word) in names and after not in ("(", "."):

@@ -15,7 +15,7 @@ from neumann.storage.query.ambiguity import has_uneven_number_keys
 from neumann.storage.query.columns import fold, quoted
 from neumann.storage.query.decimals import is_duration
 from neumann.storage.query.modeled import DURATION, TEXT
-from neumann.storage.query.scopes import Origin, Scopes
+from neumann.storage.query.scopes import Column, Scopes
 from neumann.storage.query.spelling import names_in
 from neumann.storage.query.usage import Bindings, Usage
 from neumann.storage.query.virtual import VirtualTable
@@ -112,7 +112,7 @@ class Mistakes:
                     remedy="compare it with a number of seconds, or pass a timedelta as a parameter",
                 )
 
-    def _columns_of_kind(self, kind: str) -> set[Origin]:
+    def _columns_of_kind(self, kind: str) -> set[Column]:
         return {
             (fold(table.name), column)
             for table in self._tables
@@ -120,7 +120,7 @@ class Mistakes:
             if model.kind == kind
         }
 
-    def _column_bounded_by_number(self, columns: set[Origin]) -> str:
+    def _column_bounded_by_number(self, columns: set[Column]) -> str:
         """Return the name of one of these columns that is compared with a number by size, or else ""."""
         for name in sorted({name for _, name in columns}):
             if self._usage.is_bounded_by_number(name) and self._usage_of(name, columns).is_bounded_by_number(
@@ -129,7 +129,7 @@ class Mistakes:
                 return name
         return ""
 
-    def _usage_of(self, name: str, columns: set[Origin]) -> Usage:
+    def _usage_of(self, name: str, columns: set[Column]) -> Usage:
         """Return the usage without those mentions of a name that stand for none of these columns."""
         characters = list(self._sql)
         for mention in self._scopes.mentions:

@@ -7,39 +7,72 @@ field around it, and at the items of a list of times. The result of a function g
 
 from __future__ import annotations
 
+import dataclasses
 import re
+from bisect import bisect_left
 from collections.abc import Mapping, Sequence
+from functools import cache
 from itertools import pairwise
 
+from neumann.errors import BadInput
 from neumann.storage.query.columns import fold, fold_of
 from neumann.storage.query.instants import COLLATE
 from neumann.storage.query.modeled import NESTED_TIME, ModeledFields
-from neumann.storage.query.scopes import COMPUTED, Scopes
+from neumann.storage.query.scopes import COMPUTED, Column, JsonItems, Scopes
 from neumann.storage.query.spelling import name_of, names_in, words_of
 from neumann.storage.query.usage import Bindings
 
 _EXTRACTING = ("json_extract", "jsonb_extract")
 _ITERATING = ("json_each", "json_tree")
 _ITEM_COLUMNS = ("value", "atom")
-_BEFORE_AN_ITEM = frozenset(
-    {"select", "distinct", "where", "having", "on", "by", "and", "or", "not", "between", "is"}
-    | {"case", "when", "then", "else", "<", ">", "=", "(", ","}
+_NAME_COLUMNS = ("key", "fullkey", "path")
+_PARAMETER_SIGNS = ("?", ":", "@", "$")
+_COMPARING = frozenset({"<", ">", "=", "is", "between"})
+_BEFORE_A_CONDITION = frozenset(
+    {"select", "where", "having", "on", "by", "and", "or", "when", "then", "else", ","}
 )
-_ITEM_HEADER = re.compile(rf"""(?:\w+\.)?["`]?(value|atom)["`]?{re.escape(COLLATE)}""", re.IGNORECASE)
+_BEFORE_AN_ITEM = _BEFORE_A_CONDITION | _COMPARING | {"distinct", "not", "case", "("}
+_ITEM_HEADER = re.compile(
+    r"""[\s(]*+(?:(?:\w++|"[^"]*+"|`[^`]*+`|\[[^]]*+])\s*+\.\s*+)?"""  # a qualifier
+    rf"""["`\[]?(value|atom)["`\]]?{re.escape(COLLATE)}[\s)]*+""",
+    re.IGNORECASE,
+)
+
+
+@dataclasses.dataclass
+class _Group:
+    """The statement, a pair of parentheses or a CASE, as far as it has been read.
+
+    Attributes:
+        opener: The word before the parentheses, such as the name of a function, or "case".
+        is_path: Whether the current word is a part of a JSON path.
+        start: The position at which the current condition, or other expression, begins.
+        operator: The position of its comparison, or 0.
+        has_collation: Whether it has spelled a COLLATE.
+    """
+
+    opener: str = ""
+    is_path: bool = False
+    start: int = 0
+    operator: int = 0
+    has_collation: bool = False
 
 
 def collate(sql: str, bindings: Bindings, modeled: ModeledFields) -> str:
-    """Insert COLLATE wherever the statement extracts a nested time from a field that it names."""
+    """Insert COLLATE wherever the statement extracts a nested time from a field that it names.
+
+    Raises BadInput if that would override a collation which the statement gives to another value.
+    """
     nested = [
-        name.rpartition(".")
-        for fields in modeled.values()
+        (fold(table), *name.rpartition(".")[::2])
+        for table, fields in modeled.items()
         for name, field in fields.items()
         if field.kind == NESTED_TIME
     ]
     if not nested:
         return sql
     spelled = {*map(fold, names_in(sql))}
-    labels = {fold(label) for field, _, label in nested if fold_of(field) in spelled}
+    labels = {fold(label) for _, field, label in nested if fold_of(field) in spelled}
     if not labels:
         return sql
 
@@ -47,51 +80,109 @@ def collate(sql: str, bindings: Bindings, modeled: ModeledFields) -> str:
     ends = [end for _, end in words_of(sql)]
     values = bindings.values() if isinstance(bindings, Mapping) else bindings
     has_bound_label = any(isinstance(value, str) and _has_label(value, labels) for value in values)
-    has_label = has_bound_label or any(_has_label(word, labels) for word in words)
-    item_ends = _ends_of_items(sql, modeled) if has_label and not spelled.isdisjoint(_ITERATING) else set()
+    labeled = {
+        end
+        for word, end in zip(words, ends, strict=False)
+        if (has_bound_label if word.startswith(_PARAMETER_SIGNS) else _has_label(word, labels))
+    }
+    item_ends: set[int] = set()
+    if labeled and not spelled.isdisjoint(_ITERATING):
+        holders = {(table, fold_of(field)) for table, field, _ in nested}
+        item_ends = _ends_of_items(sql, modeled, holders, labeled)
 
-    offsets = []
-    functions = [""]  # the word before each open parenthesis
+    positions: list[int] = []
+    groups = [_Group()]
     for at, word in enumerate(words[: len(ends)]):
-        if word == "(":
-            functions.append(words[at - 1])
-        elif word == ")" and len(functions) > 1:
-            functions.pop()
-        elif _is_path(words, at, functions[-1]):
-            is_parameter = word.startswith(("?", ":", "@", "$"))
-            if has_bound_label if is_parameter else _has_label(word, labels):
-                offsets.append(ends[_last_of_parameter(words, at)])
-        elif _is_document(words, at, functions[-1]):
+        group = groups[-1]
+        if word == "collate":
+            _give_way(words, group, positions)
+        elif word.startswith(("'", *_PARAMETER_SIGNS)):
+            if ends[at] in labeled and (group.is_path or _follows_arrow(words, at)):
+                positions.append(_last_of_parameter(words, at))
+        elif _is_document(words, at, group.opener):
             if name_of(word) in labels:  # a field that is itself a list or a dict of times
-                offsets.append(ends[at])
-        elif ends[at] in item_ends and _is_compared_as_it_is(words, at, functions[-1]):
-            offsets.append(ends[at])
-    return COLLATE.join(sql[start:end] for start, end in pairwise([0, *offsets, len(sql)]))
+                positions.append(at)
+        elif ends[at] in item_ends and _is_compared_as_it_is(words, at, group.opener):
+            positions.append(at)
+        _follow(words, at, groups)
+    offsets = [0, *(ends[at] for at in positions), len(sql)]
+    return COLLATE.join(sql[start:end] for start, end in pairwise(offsets))
 
 
 def header(text: str) -> str:
     """Return the header that a result column has without `collate`, which makes `i.value` an expression."""
-    item = _ITEM_HEADER.fullmatch(text) if text.endswith(COLLATE) else None
+    item = _ITEM_HEADER.fullmatch(text) if COLLATE in text else None
     return fold(item[1]) if item else text
 
 
-def _ends_of_items(sql: str, modeled: ModeledFields) -> set[int]:
-    """Return the offsets after each `value` or `atom` that is not a column of a stored table."""
+def _follow(words: Sequence[str], at: int, groups: list[_Group]) -> None:
+    """Update the open groups for the word at this position."""
+    word, group = words[at], groups[-1]
+    if word in ("(", "case"):
+        is_path = (group.is_path or _follows_arrow(words, at)) and words[at + 1] != "select"
+        groups.append(_Group(words[at - 1] if word == "(" else word, is_path, start=at + 1))
+    elif len(groups) > 1 and (word == ")" or (word, group.opener) == ("end", "case")):
+        groups.pop()
+    elif word in _BEFORE_A_CONDITION:
+        groups[-1] = _Group(group.opener, group.is_path or group.opener in _EXTRACTING, start=at + 1)
+    elif word in _COMPARING and not group.operator:
+        is_arrow = _follows_arrow(words, at + 1)
+        group.operator = 0 if is_arrow else at
+
+
+def _give_way(words: Sequence[str], group: _Group, positions: list[int]) -> None:
+    """Keep the statement's own COLLATE in force. One that is inserted left of the comparison would win."""
+    if group.operator and not group.has_collation:
+        left = slice(bisect_left(positions, group.start), bisect_left(positions, group.operator))
+        if any(word not in (")", "!") for at in positions[left] for word in words[at + 1 : group.operator]):
+            raise BadInput(
+                "a comparison has COLLATE on its right side, and uses a nested time on its left",
+                remedy="move COLLATE to the end of the left side",
+            )
+        del positions[left]
+    group.has_collation = True
+
+
+def _ends_of_items(sql: str, modeled: ModeledFields, holders: set[Column], labeled: set[int]) -> set[int]:
+    """Return the offsets after each `value` or `atom` of a json_each or json_tree that may yield times.
+
+    `holders` are the columns with nested times, and `labeled` has the offset after each word with a label.
+    Other items must stay as they are, because no key or index can be looked up in another collation.
+    """
     scopes = Scopes(sql, {fold(table): {*map(fold_of, fields)} for table, fields in modeled.items()})
-    items = (mention for mention in scopes.mentions if mention.name in _ITEM_COLUMNS)
-    return {item.end for item in items if scopes.origins(item) == {COMPUTED}}
+    mentions = [(mention, scopes.origins(mention)) for mention in scopes.mentions]
+    selected_by_name = {
+        origin for mention, origins in mentions if mention.name in _NAME_COLUMNS for origin in origins
+    }
+
+    @cache
+    def may_yield_times(items: JsonItems) -> bool:
+        read = {
+            origin
+            for mention, origins in mentions
+            if items.start < mention.end < items.end
+            for origin in origins
+        }
+        if any(origin == COMPUTED or isinstance(origin, JsonItems) for origin in read):
+            return True
+        names_label = items in selected_by_name or any(items.start < end < items.end for end in labeled)
+        return names_label and not read.isdisjoint(holders)
+
+    return {
+        mention.end
+        for mention, origins in mentions
+        if mention.name in _ITEM_COLUMNS
+        and any(isinstance(origin, JsonItems) and may_yield_times(origin) for origin in origins)
+    }
 
 
 def _has_label(word: str, labels: set[str]) -> bool:
     return not labels.isdisjoint(re.findall(r"\w+", fold(word)))
 
 
-def _is_path(words: Sequence[str], at: int, function: str) -> bool:
-    """Return whether a word is a text or a parameter that is the path of ->, ->> or json_extract."""
-    if not words[at].startswith(("'", "?", ":", "@", "$")):
-        return False
-    signs = words[at - 3] + words[at - 2] + words[at - 1]
-    return signs.endswith(("->", "->>")) or (function in _EXTRACTING and words[at - 1] == ",")
+def _follows_arrow(words: Sequence[str], at: int) -> bool:
+    """Return whether the words before this position are -> or ->>."""
+    return (words[at - 3] + words[at - 2] + words[at - 1]).endswith(("->", "->>"))
 
 
 def _last_of_parameter(words: Sequence[str], at: int) -> int:
@@ -110,10 +201,6 @@ def _is_compared_as_it_is(words: Sequence[str], at: int, function: str) -> bool:
     """Return whether the column of json_each at this position is an operand that can take the collation."""
     before = words[at - 3] if words[at - 1] == "." else words[at - 1]
     if before not in _BEFORE_AN_ITEM or function in ("using", *_ITERATING):
-        return False
-
-    # In `value = 'a' COLLATE NOCASE`, an inserted collation would replace that of the statement.
-    if "collate" in words[at + 1 : at + 5]:
         return False
 
     # It may only be listed as a name, as in WITH c(value, n) AS (...).

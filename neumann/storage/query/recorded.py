@@ -49,11 +49,13 @@ class Descriptions:
     Attributes:
         models: The declared fields of each table.
         modeled: How to read each field.
+        forgotten: The folded columns for which `forget_decimal` has succeeded.
     """
 
     def __init__(self, view: View, models: Models, modeled: ModeledFields) -> None:
         self.models = dict(models)
         self.modeled = dict(modeled)
+        self.forgotten: set[str] = set()
         self._view = view
         self._own = modeled
 
@@ -81,6 +83,7 @@ class Descriptions:
         if any(name in self._own.get(table, ()) for name in names):
             return False
         self.modeled[table] = {**fields, **{name: fields[name]._replace(kind="") for name in names}}
+        self.forgotten.add(fold_of(field))
         return True
 
 

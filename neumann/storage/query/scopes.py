@@ -13,9 +13,18 @@ from typing import NamedTuple
 
 from neumann.storage.query.spelling import name_of, words_of
 
-Origin = tuple[str, str]
+
+class JsonItems(NamedTuple):
+    """A call of json_each or json_tree, whose arguments are between these offsets in the statement."""
+
+    start: int
+    end: int
+
+
+Column = tuple[str, str]
 """A stored table and its column, or COMPUTED."""
-COMPUTED: Origin = ("", "")
+COMPUTED: Column = ("", "")
+Origin = Column | JsonItems
 
 _JSON_COLUMNS = frozenset({"key", "value", "type", "atom", "id", "parent", "fullkey", "path"})
 _LATER_CLAUSES = frozenset({"where", "group", "having", "window", "order", "limit"})
@@ -45,12 +54,12 @@ class _Select:
 
     Attributes:
         outer: The SELECT around it, whose columns it can use too.
-        sources: What its FROM reads, each with its alias: a stored table, a query, or None for json_each.
+        sources: What its FROM reads, each with its alias: a stored table, a query, or json_each.
         results: The name of each result column, with the mention if it only repeats a column.
     """
 
     outer: _Select | None
-    sources: list[tuple[str, str | _Query | None]] = dataclasses.field(default_factory=list)
+    sources: list[tuple[str, str | _Query | JsonItems]] = dataclasses.field(default_factory=list)
     results: list[tuple[str, Mention | None]] = dataclasses.field(default_factory=list)
 
 
@@ -147,7 +156,9 @@ class Scopes:
         at += 2 * (self._words[at + 1] == ".")  # as in main.orders
         name = name_of(self._words[at])
         if self._words[at + 1] == "(":
-            select.sources += [(name, None), (self._alias_after(self._closing(at + 1)), None)]
+            closing = self._closing(at + 1)
+            items = JsonItems(self._ends[at], self._ends[min(closing, len(self._ends) - 1)])
+            select.sources += [(name, items), (self._alias_after(closing), items)]
         else:
             source = self._named_queries.get(name, name)
             select.sources += [(name, source), (self._alias_after(at), source)]
@@ -210,9 +221,10 @@ class Scopes:
         for source in {source for alias, source in select.sources if qualifier in ("", alias)}:
             if isinstance(source, _Query):
                 origins |= self._in_query(source, name)
-            elif source is None and name in _JSON_COLUMNS:
-                origins.add(COMPUTED)
-            elif source and name in self._columns.get(source, ()):
+            elif isinstance(source, JsonItems):
+                if name in _JSON_COLUMNS:
+                    origins.add(source)
+            elif name in self._columns.get(source, ()):
                 origins.add((source, name))
         return origins
 

@@ -97,6 +97,13 @@ def test_a_record_hides_no_row_that_does_not_fit(unfit):
     assert rows_of(view, "SELECT SUM(total) FROM t WHERE key != 'bad'") == [(9.5,)]
 
 
+def test_whole_prices_beside_an_unfit_one_are_not_sorted_as_names():
+    """Bug: 9 was the largest price."""
+    view = written_by({"t": [Order]}, t={total: {"total": total} for total in ("9", "250", "n/a")})
+    with pytest.raises(BadInput, match="CAST"):
+        run_query(view, "SELECT key FROM t WHERE total != 'n/a' ORDER BY total DESC")
+
+
 def test_a_default_that_only_the_model_can_compute_is_null_to_other_readers():
     Ticket = make_dataclass("Ticket", [("id", UUID, field(default_factory=uuid4))])
     view = written_by({"t": [Ticket]}, t={"new": Ticket(), "old": {}})
@@ -112,6 +119,7 @@ def test_a_default_that_only_the_model_can_compute_is_null_to_other_readers():
         ("SELECT key FROM t WHERE total = 7", [("a",)]),
         ("SELECT key FROM t WHERE total > '10' ORDER BY total", [("c",), ("a",)]),
         ("SELECT key FROM t WHERE CAST(total AS NUMERIC) > 9", [("c",)]),
+        ("SELECT key, '7' = total AS is_seven FROM t WHERE is_seven > 0", [("a", 1)]),
         ("SELECT key FROM (SELECT key, total * 1 AS total FROM t) WHERE total > 9", [("c",)]),
         (
             "WITH n(total) AS (SELECT COUNT(*) FROM t WHERE total != '') SELECT * FROM n WHERE total > 2",
@@ -224,6 +232,13 @@ def parcels():
         "WITH s(k, value) AS (SELECT t.key, value FROM t, json_each(scans)) SELECT k FROM s "
         f"WHERE value > {BETWEEN}",
         "SELECT t.key FROM t, json_each(tags) WHERE value = 'LATE' COLLATE NOCASE AND scans NOTNULL",
+        f"SELECT key FROM t WHERE json_extract(steps, '$[' || 0 || '].at') > {BETWEEN}",
+        f"SELECT key FROM t WHERE steps ->> (printf('$[%d].at', 0)) > {BETWEEN}",
+        "SELECT key FROM t WHERE '2024-01-15 09:00' IN (last ->> 'at', 'never')",
+        "SELECT key FROM t WHERE '2024-01-15 09:00' IN (json_extract(last, '$.at'), 'never')",
+        f"SELECT k FROM (SELECT key k, scans ->> '$' s FROM t), json_each(s) WHERE value > {BETWEEN}",
+        f"SELECT k FROM (SELECT key k, scans s FROM t), json_each(s) WHERE value > {BETWEEN}",
+        f"SELECT key FROM t WHERE datetime(last ->> 'at') BETWEEN {BETWEEN} AND '2024-01-15 24:00:00'",
         "SELECT key FROM t WHERE last ->> 'at' LIKE '%T09:00:00Z'",
         f"SELECT key FROM t WHERE last ->> 'note' < '2024-01-15T10:00:00Z' AND last ->> 'at' != {BETWEEN}",
     ],
@@ -238,6 +253,8 @@ def test_a_nested_time_is_selected_as_it_is_stored():
 
     assert result.columns == ["value", "last ->> 'at'"]
     assert result.rows == [(EARLY, EARLY), (LATE, LATE)]
+    spelled = 'SELECT "s".value, s.[value], (value) FROM t, json_each(scans) s'
+    assert run_query(parcels(), spelled).columns == ["value"] * 3
     assert len(run_query(written_by({"t": [Parcel]}), "SELECT * FROM t").columns) == 3 + 6
 
 
@@ -250,6 +267,41 @@ def test_other_values_beside_nested_times_keep_their_type_and_collation():
     )
 
     assert rows_of(view, sql, ["note", EARLY]) == [("9.50",)]
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "s.value = upper(t.key) COLLATE NOCASE AND s.value != 'early'",
+        "t.last ->> 'at' = lower(?) COLLATE NOCASE",
+        "json_extract(last, '$.at') = lower(?) COLLATE NOCASE",
+        f"last ->> 'at' > {BETWEEN} AND t.key = upper(t.key) COLLATE NOCASE",
+        f"iif(last ->> 'at' > {BETWEEN}, t.key, '') COLLATE NOCASE = upper(t.key)",
+    ],
+)
+def test_the_own_collation_of_a_statement_holds_beside_a_nested_time(condition):
+    """Bug: the collation of times replaced it, so that no row matched."""
+    sql = f"SELECT t.key FROM t, json_each(tags) s WHERE {condition} AND last ->> 'at' > '2024'"
+    assert rows_of(parcels(), sql, [LATE] if "?" in sql else []) == [("late",)]
+
+
+def test_a_collation_that_a_nested_time_would_replace_is_refused():
+    sql = f"SELECT key FROM t WHERE CASE WHEN last ->> 'at' > {BETWEEN} THEN key END = 'LATE' COLLATE NOCASE"
+    with pytest.raises(BadInput, match="COLLATE"):
+        run_query(parcels(), sql)
+
+
+@pytest.mark.parametrize("document", ["tags", "last, '$.note'", "json_array('2024-01-15')"])
+def test_items_that_are_no_times_stay_texts_beside_a_nested_time(document):
+    """Bug: they had the collation of times, in which a join also scanned for each key."""
+    day = "2024-01-15"
+    row = {"last": {"at": LATE, "note": day}, "tags": [day]}
+    view = written_by({"t": [Parcel]}, t={"a": row}, days={day: {}, f"{day} 00:00": {}})
+    sql = (
+        f"SELECT d.key FROM t, json_each({document}) s JOIN days d ON d.key = s.value WHERE last ->> 'at' > ?"
+    )
+
+    assert rows_of(view, sql, [EARLY]) == [(day,)]
 
 
 def test_an_incomplete_statement_on_nested_times_is_refused():
