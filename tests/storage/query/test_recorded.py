@@ -119,6 +119,7 @@ def test_a_default_that_only_the_model_can_compute_is_null_to_other_readers():
         ("SELECT key FROM t WHERE total = 7", [("a",)]),
         ("SELECT key FROM t WHERE total > '10' ORDER BY total", [("c",), ("a",)]),
         ("SELECT key FROM t WHERE CAST(total AS NUMERIC) > 9", [("c",)]),
+        ("SELECT key FROM t WHERE total > (SELECT MIN(total) FROM t) ORDER BY key", [("a",), ("c",)]),
         ("SELECT key, '7' = total AS is_seven FROM t WHERE is_seven > 0", [("a", 1)]),
         ("SELECT key FROM (SELECT key, total * 1 AS total FROM t) WHERE total > 9", [("c",)]),
         (
@@ -140,6 +141,8 @@ def test_a_str_is_a_text_column(sql, expected):
     [
         "SELECT key FROM t WHERE total > 9",
         "SELECT key FROM t WHERE total BETWEEN 1 AND 9",
+        "SELECT key FROM t WHERE total > (SELECT AVG(total) FROM t)",
+        "SELECT key FROM t WHERE (SELECT AVG(total) FROM t) < total",
         "SELECT key FROM (SELECT key, total AS price FROM t) WHERE 9 < price",
         "SELECT 1 FROM t JOIN numbers n ON n.total = 3 WHERE t.total > 9",
     ],
