@@ -6,11 +6,12 @@ In a quorum round, the leader confirms with a majority that it still leads. The 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
 import neumann.sync
-from neumann.errors import BadInput
+from neumann.errors import BadInput, OutcomeUnknown, Unavailable
 from neumann.format.limits import VALUE_BYTES_MAX
 from tests.campaigns.transactions import scenario
 from tests.campaigns.transactions.client import SimClient
@@ -47,11 +48,15 @@ def simulate(script):
 
 
 async def depose_leader(world, db):
-    """Cut the leader off, and let the client's stale gets still go to it."""
+    """Cut the leader off, and let the client's stale gets still go to it. Return a second client."""
     old = world.leading()
     world.network.isolate(old.name, [machine.name for machine in world.machines if machine is not old])
     await world.until(lambda: world.leader() and world.leading() is not old, 20.0, "a new leader")
     db.stale_from, db.others_to = old.address, world.leading().address
+
+    other = Routed(world, "other", timeout_s=20.0)
+    other.others_to = db.others_to
+    return other
 
 
 def test_an_update_and_an_increment_need_no_round_besides_their_write():
@@ -80,8 +85,8 @@ def test_an_update_and_an_increment_need_no_round_besides_their_write():
 )
 def test_what_the_function_makes_of_the_row_of_a_deposed_leader_does_not_count(of_outdated):
     async def script(world, db):
-        await depose_leader(world, db)
-        await db.put("t", "k", 100)
+        other = await depose_leader(world, db)
+        await other.put("t", "k", 100)
         seen = []
 
         def change(count):
@@ -96,8 +101,8 @@ def test_what_the_function_makes_of_the_row_of_a_deposed_leader_does_not_count(o
 
 def test_a_row_that_a_deposed_leader_lacks_is_not_refused_as_missing():
     async def script(world, db):
-        await depose_leader(world, db)
-        await db.put("t", "new", 1)
+        other = await depose_leader(world, db)
+        await other.put("t", "new", 1)
 
         assert await db.update("t", "new", lambda count: (count or 0) + 1, keep_expiry=True) == 2
 
@@ -107,8 +112,8 @@ def test_a_row_that_a_deposed_leader_lacks_is_not_refused_as_missing():
 def test_an_expiry_that_a_deposed_leader_lacks_is_kept():
     async def script(world, db):
         revision = (await db.get("t", "k")).revision
-        await depose_leader(world, db)
-        await db.batch([neumann.Extend("t", "k", revision, 5.0)])
+        other = await depose_leader(world, db)
+        await other.batch([neumann.Extend("t", "k", revision, 5.0)])
 
         # Like a real client after a conflict, it then reads everything from one node.
         def count_and_move(count):
@@ -148,6 +153,53 @@ def test_updates_in_a_row_through_a_follower_waste_no_write():
             await db.update("t", "k", lambda count: seen.append(count) or count + 1)
 
         assert seen == [1, 2, 3, 4, 5]
+
+    simulate(script)
+
+
+@pytest.mark.parametrize(
+    ("write", "value"),
+    [
+        pytest.param(lambda db: db.put("t", "k", 2), 2, id="put"),
+        pytest.param(lambda db: db.delete("t", "k"), None, id="delete"),
+        pytest.param(
+            lambda db: db.batch([neumann.Put("t", "j", 0), neumann.Put("t", "k", 2)]), 2, id="batch"
+        ),
+        pytest.param(lambda db: db.transact(lambda tx: tx.increment("t", "k")), 2, id="transaction"),
+    ],
+)
+def test_the_function_gets_what_its_store_has_just_written_through_a_follower(write, value):
+    async def script(world, db):
+        follower = next(machine for machine in world.machines if machine is not world.leading())
+        db.stale_from = db.others_to = follower.address
+        seen = []
+
+        await write(db)
+        await db.update("t", "k", lambda old: seen.append(old) or "new")
+
+        assert seen == [value]
+
+    simulate(script)
+
+
+def test_once_a_write_has_met_an_outage_an_update_sends_none_until_the_quorum_is_back():
+    """A node without a leader holds a write for longer than the client waits, which leaves it in doubt."""
+
+    async def script(world, db):
+        alone = next(machine for machine in world.machines if machine is not world.leading())
+        world.network.isolate(alone.name, [each.name for each in world.machines if each is not alone])
+        db.stale_from = db.others_to = alone.address
+        with suppress(OutcomeUnknown, Unavailable):
+            await db.put("t", "other", 1)
+
+        with pytest.raises(Unavailable):
+            await db.increment("t", "k")
+
+        db.stale_from = db.others_to = world.leading().address
+        assert await db.increment("t", "k") == 2
+        rounds_before = world.leader().reader._token
+        assert await db.increment("t", "k") == 3
+        assert world.leader().reader._token == rounds_before
 
     simulate(script)
 

@@ -1,5 +1,7 @@
 """Today's clients and commands at a node of the last release, and the reverse."""
 
+import sys
+
 import pytest
 
 import neumann.sync
@@ -47,3 +49,19 @@ def test_nodes_are_upgraded_before_their_clients(tmp_path, tmp_path_factory, mon
             "    print([row.value for row in db.get_many('t', ['a', 'b'])], db.query('SELECT 3').rows)"
         )
         assert run_in(old, script).strip() == "[1, 2] [(3,)]"
+
+
+def test_a_script_is_told_to_restart_the_application_that_runs_the_last_release(tmp_path, tmp_path_factory):
+    """A script uses the node process that it finds, so upgrading the package is not enough."""
+    old = check_out(tmp_path_factory.mktemp("old"), LAST)
+    script = (
+        f"import neumann.sync\nwith neumann.sync.open({str(tmp_path)!r}) as db:\n"
+        "    try: db.get_many('t', ['a', 'b'])\n"
+        "    except neumann.errors.RefusedByState as error: print(error.remedy)"
+    )
+    application = (
+        f"import neumann.sync, subprocess\nwith neumann.sync.open({str(tmp_path)!r}, shared=True):\n"
+        f"    subprocess.run([{sys.executable!r}, '-I', '-c', {script!r}], check=True)"
+    )
+
+    assert "restart the application" in run_in(old, application)
