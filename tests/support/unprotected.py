@@ -11,7 +11,7 @@ from neumann.env import local
 def open_unprotected(data_dir, **options):
     """Open the store without `protect`, and with its notes of protection hidden, so that it takes writes.
 
-    It ends like a store that was killed during an outage, or to which a script of release 0.16 has written.
+    It ends like a store that was killed during an outage.
     """
     notes = list(filter(os.path.exists, local.protection_notes(os.fspath(data_dir))))
     for note in notes:
