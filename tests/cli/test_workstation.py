@@ -82,6 +82,8 @@ def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Site]:
             cluster.start("--bootstrap")
         cluster["n1"].must_request("PUT", "/kv/cities/berlin", "DE")
         cluster.wait_for(lambda status: status["verdict"] == "SAFE", "protection")
+        # The log alone makes a new store SAFE, but a drill needs a backup.
+        cluster["n1"].must_request("POST", "/admin/backup?wait=true")
         yield Site(cluster["n1"], key_file, store.environ)
 
 
