@@ -5,11 +5,14 @@ is refused, that application starts without the setting, and `overridden` has th
 """
 
 import asyncio
+import math
+from functools import partial
 from random import Random
 
 import pytest
 
-from neumann.errors import Unavailable
+from neumann.embedded import lifecycle
+from neumann.errors import Unavailable, WrongHistory
 from neumann.node.lifecycle.admission import GLANCE_S
 from neumann.node.protection import writer_record
 from neumann.node.protection.writer_decision import POLL_S, SILENCE_S
@@ -165,3 +168,72 @@ async def test_any_other_restart_needs_its_repository(app, reason):
     restarted = await app.open(machine=machine, is_down=True)
 
     assert isinstance(restarted.overridden, Unavailable)
+
+
+async def crash_with_an_unnoticed_successor(app):
+    """Let another machine take over from a holder that is cut off. Then both crash."""
+    old = await app.open_idle("first")
+    old.link.is_down = True
+    await old.put("unsent", 0)
+    new = await app.open("second", machine=app.other)
+    assert await new.wait_protected(30) is None
+    new.end()
+    old.end()
+
+
+@simulated
+async def test_a_prompt_restart_stops_serving_once_it_finds_the_record_of_another_instance(app):
+    """Bug: it served old rows for the 10 s in which it waited for an answer."""
+    await crash_with_an_unnoticed_successor(app)
+    restarted = await app.open(is_down=True)
+    assert restarted.overridden is None
+
+    restarted.link.is_down = False
+    await asyncio.sleep(2 * POLL_S)
+
+    with pytest.raises((Unavailable, WrongHistory)):
+        await restarted.keys(ROWS)
+
+
+@simulated
+async def test_no_restart_is_prompt_after_a_start_has_found_a_successor(app):
+    """Bug: an outage let the directory start, although the last attempt had refused it."""
+    await crash_with_an_unnoticed_successor(app)
+    refused = start(app, app.machine)
+    while refused.overridden is None:
+        await asyncio.sleep(0.01)
+    refused.end()
+
+    restarted = await app.open(is_down=True)
+
+    assert isinstance(restarted.overridden, Unavailable)
+
+
+@pytest.mark.parametrize("is_hanging", [False, True])
+@pytest.mark.parametrize("is_holder_alive", [False, True])
+@simulated
+async def test_with_protect_alone_only_an_answer_delays_a_start_for_a_whole_outage(
+    app, monkeypatch, is_holder_alive, is_hanging
+):
+    """Bug: after a reboot, a server whose question met an outage stayed down until that had ended."""
+    old = await app.open_idle("first")
+    app.other.disk = app.machine.disk.fork()
+    if not is_holder_alive:
+        old.end()
+
+    # These are the settings of a server.
+    run = partial(lifecycle.run, restore_if_missing=False, may_compare=True, wait_s=math.inf)
+    monkeypatch.setattr(lifecycle, "run", lambda process, config, **_: run(process, config))
+    new = start(app, app.other)
+    opening = asyncio.ensure_future(new.open())
+    await asyncio.sleep(SILENCE_S / 2)
+    if is_hanging:
+        new.link.on_request = lambda operation, key: pause(1000)
+    else:
+        new.link.is_down = True
+
+    await asyncio.sleep(2 * WAIT_S)
+
+    assert opening.done() is not is_holder_alive
+    if not is_holder_alive:
+        await new.put("in the outage", 0)

@@ -134,8 +134,15 @@ class Admission:
     async def _compare_and_take_record(self, writer: SoleWriter, *, resumes: bool) -> None:
         """Wait for the record, and restore over the directory if the comparison calls for that."""
         began_ns = self._clock.monotonic_ns()
-        verdict = await self.judge(resumes=resumes)
-        if verdict is None and self._clock.monotonic_ns() - began_ns >= GLANCE_S * 1e9:
+        try:
+            verdict = await self.judge(resumes=resumes)
+        except NeumannError:
+            await writer.drop_note()
+            raise
+
+        if verdict is not None:  # What this start learns of a successor, the next one must not overlook.
+            await writer.drop_note()
+        elif self._clock.monotonic_ns() - began_ns >= GLANCE_S * 1e9:
             return  # A silent repository must not delay the start twice.
 
         if verdict in (None, DirectoryVerdict.KEPT):
@@ -220,7 +227,7 @@ class Admission:
         """Wait for the record, for a directory that is kept. Raises InUse if its holder stays.
 
         If the repository fails or is not this directory's, the store starts without the record, and takes it
-        when it can. An outage is outlasted first if the start `is_patient`, or has found another holder.
+        when it can. An outage is outlasted first if the start `is_patient`, or a holder has answered.
         """
         if not await writer.begin_wait(self._wait_s, is_kept=True):
             return
