@@ -331,11 +331,15 @@ def test_an_instance_refuses_writes_once_it_has_seen_a_rollback(tmp_path):
         db.restore_point("before")
         db.put("t", "mistake", 1)
         db.wait_protected()
+        for _ in range(3):  # This fills the row cache.
+            db.get("t", "mistake")
 
         neumann.Repository(repository).restore(tmp_path / "rollback", until="before", make_latest=True)
         with pytest.raises(Unavailable):
             db.wait_protected()
 
+        with pytest.raises(WrongHistory):
+            db.get("t", "mistake")
         with pytest.raises(WrongHistory):
             db.put("t", "late", 1)
 

@@ -212,6 +212,7 @@ class Rivals:
             self._decided_ns = self._replica.env.clock.elapsed_ns()
         self._others = others
         self.index = index
+        self._replica.update_page()  # A successor also ends the reads from row caches.
 
     async def _refuse_second_writer(self, backend: Backend, seals: list[LogPoint]) -> None:
         """Raise WrongHistory if a segment of this timeline ends at a point that is not in this node's log.
