@@ -14,6 +14,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.reader import SegmentFile
 from neumann.backup.archive.timelines import options_for
 from neumann.errors import WrongHistory
+from neumann.format.history import HistoryRecord
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.manifest import Manifest
 from neumann.remedy import admin_command
@@ -50,6 +51,17 @@ def has_point(log: Catalog, timeline: Timeline, point: LogPoint) -> bool | None:
 
     ends = [segment.previous, *(header.end for header in log.reader.headers(segment))]
     return point in ends if ends[-1].index >= point.index else None
+
+
+def leads_to(log: Catalog, fork: HistoryRecord) -> bool:
+    """Return whether the log has the entry at `fork`, which its time identifies, or begins after it."""
+    assert fork.parent is not None
+    if (segment := log.last_to_begin(fork.parent, fork.fork_index)) is None:
+        return True  # A node drops only log that it has archived.
+    return any(
+        header.first_index <= fork.fork_index <= header.last_index and header.time_ns == fork.fork_time_ns
+        for header in log.reader.headers(segment)
+    )
 
 
 def _may_be_uncommitted(catalog: Catalog, segment: SegmentFile, scan: SegmentScan) -> bool:

@@ -16,12 +16,13 @@ from typing import NamedTuple
 
 from neumann.backup.archive.catalog import Catalog, LogPart, describe_gap
 from neumann.backup.archive.reader import SegmentFile
-from neumann.backup.archive.timelines import Position, Stretch
+from neumann.backup.archive.timelines import Position, Stretch, options_for
 from neumann.backup.restorable.path import Snapshot
 from neumann.errors import ArchiveGap, ColdObject, Corrupt, NeumannError, Unavailable, WrongHistory
 from neumann.format.frame import FrameHeader
 from neumann.format.ids import LogPoint, Timeline
 from neumann.format.times import time_text
+from neumann.remedy import admin_command
 from neumann.storage.wal.segment_file import End, SegmentScan
 
 
@@ -75,15 +76,35 @@ def follow_log(
             reach.complete = True
             _find_next_frame(catalog, stretches, reach)
         elif reach.cursor.index >= stretch.fork_index:
-            reach.number += 1
-            reach.cursor = stretches[reach.number].base
-            reach.next_frame = None
+            _cross_fork(catalog, stretches, reach)
         else:
             segment = _segment_at(catalog, stretch, reach.cursor.index + 1, bodies=bodies)
             if segment is None or not _add_segment(catalog, stretch, segment, stop, reach, bodies=bodies):
                 _end_of_log(catalog, stretches, stop, reach)
                 break
+
+    # A log that passes the time of the fork before it reaches the fork's index does not lead there either.
+    if reach.complete and stop.time_ns is not None:
+        later = stretches[reach.number + 1 :]
+        if later and later[0].history.records[-1].fork_time_ns < stop.time_ns:
+            reach.complete, reach.error = False, _other_fork(catalog, later)
     return reach
+
+
+def _cross_fork(catalog: Catalog, stretches: Sequence[Stretch], reach: Reach) -> None:
+    """Advance `reach` from a fork to the next timeline, unless that has forked from another entry.
+
+    It has if it began with the disk of a node whose log had diverged from the archive. The time of the entry
+    tells the two logs apart. A fork at the base of the parent has no entry to compare.
+    """
+    parent, child = stretches[reach.number], stretches[reach.number + 1]
+    if parent.fork_index > parent.base.index and reach.time_ns != child.history.records[-1].fork_time_ns:
+        reach.error = _other_fork(catalog, stretches[reach.number + 1 :])
+        return
+
+    reach.number += 1
+    reach.cursor = child.base
+    reach.next_frame = None
 
 
 def likely_segments(
@@ -264,6 +285,19 @@ def _discontinuity(segment: SegmentFile, cursor: LogPoint) -> WrongHistory:
         "files of one out of the source, and keep them; what is before this file can be reached: "
         f"--until-index {cursor.index}",
         detail={"reason": "discontinuity"},
+    )
+
+
+def _other_fork(catalog: Catalog, later: Sequence[Stretch]) -> WrongHistory:
+    """Return the error for an archived log that does not lead to the first of these stretches."""
+    fork = later[0].history.records[-1]
+    retire = admin_command("timeline-retire", *options_for(catalog), *(stretch.timeline for stretch in later))
+    return WrongHistory(
+        f"timeline {fork.timeline} began with other entries than the archive has for timeline {fork.parent} "
+        f"up to index {fork.fork_index}, as after a rollback to a disk image, so it needs its own backup",
+        remedy=f"if a node still has the newest rows, start it, and run: {admin_command('backup')}; "
+        f"otherwise, to give up those rows, and return to timeline {fork.parent}: {retire}",
+        detail={"reason": "other_fork"},
     )
 
 

@@ -13,6 +13,7 @@ from neumann.backends.location import resolve
 from neumann.backends.time_limit import OutOfTime, TimeLimit
 from neumann.backup.archive import copy_command
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.contradiction import leads_to
 from neumann.backup.archive.writes import last_index
 from neumann.backup.restore.destination import RestorePlan
 from neumann.config import Config
@@ -59,9 +60,12 @@ def may_lack_base_after_init(disk: Disk, history: History, config: Config) -> bo
     if config.backup.protect:
         log_directories = f"{repository}/{WAL}", f"{repository}/{ENCRYPTED}/{WAL}"
         return not _is_confirmed(lambda: any(map(disk.list, log_directories)))
-    return not _is_confirmed(
-        lambda: last_index(Catalog(disk, f"{repository}/{WAL}"), parent.timeline) >= start.fork_index
-    )
+
+    def has_fork() -> bool:
+        archive = Catalog(disk, f"{repository}/{WAL}")
+        return last_index(archive, parent.timeline) >= start.fork_index and leads_to(archive, start)
+
+    return not _is_confirmed(has_fork)
 
 
 def _is_confirmed(check: Callable[[], bool]) -> bool:

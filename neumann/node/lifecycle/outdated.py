@@ -6,7 +6,6 @@ import copy
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
-from neumann.backup.archive.contradiction import has_point
 from neumann.backup.directory_verdict import end_if_overtaken
 from neumann.config import Config
 from neumann.errors import RefusedByState
@@ -42,11 +41,6 @@ def choice(config: Config, keep: str, *, is_replaceable: bool = False) -> str:
 def keep_directory(config: Config, archive: Catalog, history: History, local_log: Catalog) -> str:
     """Return the step after which `latest` continues the directory that has this history and this log."""
     own, flags = history.timeline, config.node_flags
-    overtaken_end = end_if_overtaken(local_log, archive, own)
-    if overtaken_end is not None and has_point(archive, own, overtaken_end) is False:
-        # A restore could reach a fork of this log through the archive's other entries, and return their rows.
-        return NEW_REPOSITORY
-
     commands = []
     supposed = copy.copy(archive)  # It shares what has been read.
     supposed.retired = archive.retired - {own}
@@ -57,7 +51,7 @@ def keep_directory(config: Config, archive: Catalog, history: History, local_log
         commands.append(admin_command("timeline-retire", *_options(config), *retired, on=flags))
 
     # A log can't continue where the archive has further entries, so the directory needs a fork.
-    if not commands or overtaken_end is not None:
+    if not commands or end_if_overtaken(local_log, archive, own) is not None:
         commands.append(admin_command("init-cluster", "--bootstrap", "--new-timeline", on=flags))
     return f"run: {' && '.join(commands)}"
 
