@@ -2,7 +2,7 @@
 
 The mark tells a new repository from a wrong location, or from a mount point without its volume. It is
 *unused* until an archive starts there, and only an unused mark lets a store that has had another repository
-begin again. So a mark that survives a wipe does not hide the loss.
+begin again. A *used* one lets no store start empty. So a mark that survives a wipe does not hide the loss.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from neumann.errors import ColdObject
 from neumann.format.names import CREATED, ENCRYPTED, WAL
 
 _UNUSED = b"This is a new repository of neumann's backups.\n"
-_USED = b"This is a repository of neumann's backups.\n"
-"""Release 0.17.0 wrote this text at once, so its marks count as used."""
+_USED = b"This repository has had neumann's backups.\n"
+"""A mark of release 0.17.0 has another text, and is known to be neither unused nor used."""
 
 
 def create(storage: Backend) -> None:
@@ -26,14 +26,23 @@ def create(storage: Backend) -> None:
 
 def is_unused(repository: Backend) -> bool:
     """Return whether the repository was created, and no archive has started there since."""
-    try:
-        mark = repository.below_encryption.read(CREATED)
-    except ColdObject:  # It is not new, and `create` can replace it.
-        return False
-    return mark is not None and mark.data == _UNUSED
+    return _has_text(repository, _UNUSED)
+
+
+def is_used(repository: Backend) -> bool:
+    """Return whether the mark records that an archive has started since the repository was created."""
+    return _has_text(repository, _USED)
 
 
 def use(repository: Backend) -> None:
     """Record in an unused mark that an archive has started."""
     if is_unused(repository):
         repository.below_encryption.write(CREATED, _USED)
+
+
+def _has_text(repository: Backend, text: bytes) -> bool:
+    try:
+        mark = repository.below_encryption.read(CREATED)
+    except ColdObject:  # It is not new, and `create` can replace it.
+        return False
+    return mark is not None and mark.data == text

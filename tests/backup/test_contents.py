@@ -48,3 +48,20 @@ def test_the_mark_is_unused_only_after_a_creation_without_log(tmp_path):
     assert not creation_mark.is_unused(backend)
     create_repository(str(tmp_path))
     assert creation_mark.is_unused(backend)
+
+
+def test_a_wiped_repository_is_lost_although_its_mark_has_survived(tmp_path):
+    """Bug: an instance without a directory took it for a new one, and started empty."""
+    env, location = file_env(), str(tmp_path)
+    create_repository(location)
+    creation_mark.use(backends_of(env).backend(location))
+    assert contents_of(env, location, "") is Contents.NO_REPOSITORY
+
+    create_repository(location)
+    assert contents_of(env, location, "") is Contents.NOTHING
+
+
+def test_an_empty_repository_that_an_earlier_release_has_created_is_new(tmp_path):
+    (tmp_path / "neumann-repository").write_text("This is a repository of neumann's backups.\n")
+
+    assert contents_of(file_env(), str(tmp_path), "") is Contents.NOTHING

@@ -123,6 +123,13 @@ def disk_and_repository_lost(store: LoneStore) -> set[str]:
 
 
 @incident
+def disk_lost_and_repository_wiped_except_for_its_mark(store: LoneStore) -> set[str]:
+    shutil.rmtree(store.data)
+    repository_wiped_except_for_its_mark(store)
+    return {""}
+
+
+@incident
 def disk_and_the_end_of_the_log_lost(store: LoneStore) -> set[str]:
     before = _log_files(store)
     store.run("b")
