@@ -36,6 +36,8 @@ def readers_since(
         other = archive.histories[timeline]
         if not timelines.has_all_writes(archive, history, other):
             return False
+        if any(fork.parent == history.timeline and fork.fork_index > end for fork in other.records):
+            return False  # The directory is an old image, and the log that would show this has expired.
 
         # A run after the recorded close has logged its election, and so has moved the end of the log.
         closed = closed_index(repository, timeline)

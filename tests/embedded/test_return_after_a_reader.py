@@ -81,3 +81,29 @@ def test_a_reader_that_has_dropped_log_can_read_again():
             await read(scenario, laptop)
 
     play(script)
+
+
+def test_an_old_image_does_not_retire_a_reader_that_has_later_writes():
+    """Bug: once the log with these writes had expired, a start during an outage took them out of `latest`."""
+
+    async def script(scenario, production, laptop):
+        bucket = scenario.world.bucket
+        await run_production(scenario, production)
+        image, timeline = production.disk.fork(), scenario.instance.timeline
+        await run_production(scenario, production, writes=20)
+        await read(scenario, laptop)
+
+        for key in [key for key in bucket.objects if timeline in key and not key.endswith(".history")]:
+            del bucket.objects[key]
+        scenario.require_all(bucket.latest().rows, "a restore of latest")
+
+        production.disk = image
+        instance = scenario.start(production)
+        instance.link.fail_for(OUTAGE_S_MAX)
+        assert await instance.open() is None
+        await asyncio.sleep(3 * OUTAGE_S_MAX)
+
+        assert instance.is_replaced
+        scenario.require_all(bucket.latest().rows, "a restore of latest")
+
+    play(script)
