@@ -20,7 +20,7 @@ from fastapi.responses import JSONResponse
 import neumann
 from neumann.errors import NeumannError, OutcomeUnknown, Paused, TooLarge, Unavailable
 
-HOLD_S = 20  # how long a request waits for the store to open
+HOLD_S = 30  # how long a request waits for the store to open; the old instance may take 25 s to close it
 
 opened = asyncio.Event()
 found_predecessor = asyncio.Event()

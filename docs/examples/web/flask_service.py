@@ -5,7 +5,7 @@ deployment, the new instance reports ready while it waits for the old one, and h
 
     export DATA_DIR=data BACKUPS=s3://backups/carts
     neumann-admin repo-create --repo $BACKUPS    # only before the first start
-    gunicorn --workers 2 --threads 32 flask_service:app
+    gunicorn --workers 2 --threads 32 --graceful-timeout 60 flask_service:app
 
 Each held request takes a thread, so allow enough of them. Leave out --preload, because a thread does not
 survive a fork.
@@ -20,7 +20,7 @@ from flask import Flask
 import neumann.sync
 from neumann.errors import NeumannError, OutcomeUnknown, Paused, TooLarge, Unavailable
 
-HOLD_S = 20  # how long a request waits for the store to open
+HOLD_S = 30  # how long a request waits for the store to open; the old instance may take 25 s to close it
 
 app = Flask(__name__)
 opened: Future[neumann.sync.Store] = Future()
