@@ -1,4 +1,4 @@
-"""A stop has SHUTDOWN_S to upload the log, and a node without peers keeps trying for that long.
+"""A stop has SHUTDOWN_S to upload the log, and a node that leaves no other leader keeps trying for that long.
 
 `@simulated` runs a test in virtual time on a `cluster` (simulated.py), whose repository is in memory.
 `is_uploaded()` tells whether a restore would have the last write.
@@ -11,6 +11,7 @@ import pytest
 
 from neumann.embedded.closing import require_last_upload, upload_before_exit
 from neumann.errors import Unavailable
+from neumann.node.protection.leadership import Leadership
 from neumann.node.protection.schedule import Schedule
 from neumann.node.replica.archive.archiving import SHUTDOWN_S
 from tests.node.protection.simulated import simulated
@@ -32,6 +33,17 @@ async def write_in_outage(cluster, outage):
 def end_outage(cluster):
     cluster.world.storage.is_down = False
     cluster.world.link.is_hanging = False
+
+
+def delay(monkeypatch, method, seconds):
+    """Make a step of the leader's protection take this much longer."""
+    step = getattr(Leadership, method)
+
+    async def slow_step(leadership):
+        await asyncio.sleep(seconds)
+        await step(leadership)
+
+    monkeypatch.setattr(Leadership, method, slow_step)
 
 
 async def close(host, *, retries=True):
@@ -132,3 +144,50 @@ async def test_an_outage_barely_delays_the_handover_of_a_leader(cluster, outage)
 
     assert cluster.world.leader() not in (None, old_leader)
     await stopping
+
+
+@for_each_outage
+@pytest.mark.parametrize("is_at_once", [True, False], ids=["at once", "leader first"])
+@simulated
+async def test_the_last_member_of_a_cluster_outlasts_a_short_outage(cluster, outage, is_at_once):
+    """Bug: it left the upload to the next leader, although there was none."""
+    await cluster.start(nodes=3)
+    await write_in_outage(cluster, outage)
+    cluster.world.loop.call_later(SHORT_OUTAGE_S, end_outage, cluster)
+
+    leader = cluster.world.leader()
+    stops = []
+    for host in sorted(cluster.world.hosts, key=lambda host: host is not leader):
+        stops.append(asyncio.create_task(host.stop()))
+        await asyncio.sleep(0 if is_at_once else 2)
+    await asyncio.gather(*stops)
+
+    assert cluster.is_uploaded()
+
+
+@simulated
+async def test_a_restart_has_time_for_its_last_write_on_a_slow_link(cluster, monkeypatch):
+    """Bug: it had 2 s, so the `close` of a healthy store raised during a reload."""
+    await cluster.start(upload_interval=60.0)
+    # The remaining workers write until the node halts.
+    monkeypatch.setattr(Leadership, "flush", lambda leadership: cluster.world.write())
+    delay(monkeypatch, "confirm", 5)
+
+    await close(cluster.world.leader(), retries=False)
+
+
+@simulated
+async def test_a_slow_backup_at_the_exit_leaves_time_for_the_write_of_a_handler(cluster, monkeypatch):
+    """Bug: the backup left 2 s, so an outage of 5 s lost that write."""
+    await cluster.start()
+    host = cluster.world.leader()
+    delay(monkeypatch, "flush", 2 * SHUTDOWN_S)  # It waits for the backup.
+
+    async with asyncio.timeout(SHUTDOWN_S + 1):
+        await begin_exit(host)
+        monkeypatch.undo()
+        await write_in_outage(cluster, "fails")
+        cluster.world.loop.call_later(5, end_outage, cluster)
+        await close(host)
+
+    assert cluster.is_uploaded()
