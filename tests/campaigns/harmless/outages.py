@@ -27,6 +27,11 @@ class Outages:
         """How long the current outage will still last, or 0."""
         return max(self._ends_s - self._world.loop.time(), 0.0)
 
+    @property
+    def has_just_ended(self):
+        """Whether the running instance may not have noticed the end of the last outage yet."""
+        return 0 < self._ends_s <= self._world.loop.time() < self._ends_s + NOTICE_S
+
     def connect(self, link):
         """Subject the link of a new instance to the outages, including the current one."""
         self._links.append(link)
@@ -49,8 +54,7 @@ class Outages:
             self._requests_left = math.inf
 
     async def wait_for_end(self):
-        """Wait until the last outage is over, and the running instance has had time to notice that."""
-        await asyncio.sleep(max(self._ends_s + NOTICE_S - self._world.loop.time(), 0.0))
+        await asyncio.sleep(self.left_s + 0.01)
 
     def _count_request(self, operation, key):
         self._requests_left -= 1

@@ -6,7 +6,7 @@ from dataclasses import replace
 from random import Random
 
 from neumann.backup.verify import CHECKSUMS, FULL_DRILL
-from neumann.errors import NeumannError
+from neumann.errors import NeumannError, Unavailable
 from neumann.format.status import Status
 from tests.campaigns.harmless.outages import Outages
 from tests.campaigns.instances.bucket import ROWS
@@ -17,6 +17,8 @@ from tests.campaigns.instances.world import DAY_S, PROBE_S, World
 
 EPISODES = 6
 _OVERLAP_S_MAX = 12.0
+_GRACE_S = 30.0
+"""The time that the manual asks for between SIGTERM and SIGKILL."""
 _BECOMES_SAFE_S = 4 * PROBE_S
 """A step that has failed in an outage is repeated after at most a minute."""
 
@@ -133,7 +135,8 @@ class Scenario:
         while self.world.loop.time() < stops_s or not new.has_met_holder:
             require(self.world.loop.time() < stops_s + _OVERLAP_S_MAX, "stalled rollout", new.name)
             await asyncio.sleep(2 * self.random.random())
-            await self.write()
+            # A holder that is asked refuses writes until it has confirmed its record again.
+            await self.write(may_be_unavailable=self.outages.has_just_ended)
 
         await self.close(self.instance)
         await self.serve_from(new)
@@ -178,17 +181,19 @@ class Scenario:
                 await asyncio.sleep(self.random.choice((0, 0.1, 2, 20)) * self.random.random())
                 await self.write()
 
-    async def write(self):
+    async def write(self, *, may_be_unavailable=False):
         key = f"{self.instance.name}{next(self._serials)}"
         try:
             await self.instance.put(key, expires_in=0)
         except NeumannError as error:
-            require(False, "refused write", f"{key}: {error}")
+            require(may_be_unavailable and isinstance(error, Unavailable), "refused write", f"{key}: {error}")
+            return
         self.acknowledged.add(key)
         self.world.note("write", key)
 
     async def stop(self):
         """Close the store, or let the program exit with a handler that may write."""
+        began_s = self.world.loop.time()
         with self.outages.possible("stop", requests=30):
             if self.random.random() < 0.7:
                 await self.write()
@@ -199,6 +204,7 @@ class Scenario:
                 if self.random.random() < 0.5:
                     await self.write()
             await self.close(self.instance)
+        require(self.world.loop.time() - began_s < _GRACE_S, "slow stop", self.instance.name)
 
     async def close(self, instance):
         error = await instance.close()
