@@ -87,3 +87,17 @@ def test_an_instance_without_the_key_is_not_told_of_the_holder(tmp_path, has_key
 def test_a_callback_that_would_never_run_is_refused(tmp_path, callback):
     with pytest.raises(ConfigError):
         neumann.open(tmp_path / "data", protect=tmp_path / "backups", on_in_use=callback)
+
+
+@pytest.mark.release
+def test_a_callback_that_raises_ends_only_its_own_start(tmp_path):
+    settings = {"protect": created(tmp_path / "backups"), "restore_if_missing": True, "wait_s": 120}
+
+    with neumann.sync.open(tmp_path / "old", **settings) as old:
+        old.put("t", "k", 1)
+        with pytest.raises(ZeroDivisionError):
+            neumann.sync.open(tmp_path / "new", on_in_use=lambda: 1 / 0, **settings)
+        old.put("t", "k", 2)
+
+    with neumann.sync.open(tmp_path / "new", on_in_use=lambda: 1 / 0, **settings) as new:
+        assert new.get("t", "k").value == 2
