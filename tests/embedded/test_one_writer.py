@@ -158,6 +158,31 @@ async def test_a_replaced_directory_is_refused_at_each_restart(app):
     assert refusal.remedy.count("neumann-admin timeline-retire") == 2
 
 
+@pytest.mark.parametrize("is_failing", [False, True])
+@simulated
+async def test_a_replaced_directory_is_refused_before_its_log_is_uploaded(app, is_failing):
+    """Bug: it served old rows and took writes for as long as that upload took."""
+    old = await app.open_idle("first")
+    old.link.is_down = True
+    await old.put("unsent", 0)
+    old.end()
+    await app.run("second", machine=app.other)
+
+    restarted = start(app, app.machine)
+    end_s = now_s() + 15
+
+    def disturb(operation, key):
+        is_disturbed = operation == "put" and "wal/" in key and now_s() < end_s
+        if is_disturbed and not is_failing:
+            pause(end_s - now_s())
+        restarted.link.is_down = is_disturbed and is_failing
+
+    restarted.link.on_request = disturb
+
+    assert isinstance(await restarted.open(), WrongHistory)
+    assert any(b"unsent" in data for data in app.bucket.objects.values())
+
+
 @simulated
 async def test_a_copy_that_starts_during_an_outage_uploads_nothing(app):
     """Bug: it continued the log of its idle original, whose own uploads were then refused."""
