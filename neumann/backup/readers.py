@@ -12,6 +12,7 @@ from collections.abc import Sequence
 
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
+from neumann.backup.archive.contradiction import leads_to
 from neumann.backup.archive.writes import Span, Writes, last_index, writes_in
 from neumann.backup.files import retire
 from neumann.backup.files.probe_cache import ProbeCache
@@ -23,12 +24,13 @@ _REASON = "because it was only read"
 
 
 def readers_since(
-    repository: RepositoryFiles, archive: Catalog, history: History, end: int
+    repository: RepositoryFiles, archive: Catalog, history: History, local_log: Catalog
 ) -> list[Timeline]:
     """Return the timelines that keep `latest` from meaning a directory, if all are readers', and else [].
 
-    The directory has this `history`, and its log ends at the index `end`.
+    The directory has this `history`, and this `local_log`.
     """
+    end = last_index(local_log, history.timeline)
     if history.timeline in archive.retired or last_index(archive, history.timeline) > end:
         return []
 
@@ -36,8 +38,8 @@ def readers_since(
         other = archive.histories[timeline]
         if not timelines.has_all_writes(archive, history, other):
             return False
-        if any(fork.parent == history.timeline and fork.fork_index > end for fork in other.records):
-            return False  # The directory is an old image, and the log that would show this has expired.
+        if any(fork.parent == history.timeline and not leads_to(local_log, fork) for fork in other.records):
+            return False  # It has restored a later state, or that of a copy, even if their log has expired.
 
         # A run after the recorded close has logged its election, and so has moved the end of the log.
         closed = closed_index(repository, timeline)

@@ -220,6 +220,31 @@ def test_readers_that_have_closed_do_not_make_a_directory_outdated():
         decision("reader")
 
 
+def test_a_reader_is_no_conflict_for_a_directory_with_an_unsent_write():
+    """Bug: production was refused until an operator had retired the reader."""
+    write_locally("B", "unsent")
+    run_on("reader")
+
+    assert run_on("B") == ["a", "b", "unsent"]
+    with neumann.Repository("repo").open_at(until="latest") as latest:
+        assert keys(latest) == ["a", "b", "unsent"]
+
+
+def test_a_reader_of_writes_that_a_diverged_image_lacks_is_not_retired_after_their_log_has_expired():
+    """Bug: the image started, and took those writes out of `latest`."""
+    copy("B", "image")
+    run_on("B", "later")
+    with open_store("reader") as db:
+        db.backup()
+    delete_archived_log(timeline_number=2)
+    write_locally("image", *"cdefghijklmnop")
+
+    assert decision("image") is CONFLICT
+    with contextlib.suppress(Unavailable, WrongHistory), neumann.sync.open("image", protect="repo") as db:
+        db.wait_protected()
+    assert not list(Path("repo/wal").glob("*.retired"))
+
+
 @pytest.mark.release("procedures")
 def test_a_reader_that_was_killed_makes_a_directory_outdated():
     """The copy of the repository is what a kill leaves. An earlier run of that reader has closed."""

@@ -28,6 +28,7 @@ from typing import NamedTuple
 
 from neumann.backends.base import Backend, Entry
 from neumann.backup import readers
+from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_keys import NO_END, after_index, first_index_of, parse_name
 from neumann.backup.files.header_cache import open_log
 from neumann.backup.files.repository import RepositoryFiles
@@ -308,9 +309,9 @@ class Rivals:
             return False
 
         repository = self._repository()
-        found = readers.readers_since(
-            repository, open_log(repository), self._history, replica.raft.last.index
-        )
+        archive = open_log(repository)  # It comes first, so that it has no entry that the local log lacks.
+        local_log = Catalog(replica.env.disk, "", tail=replica.paths.wal)
+        found = readers.readers_since(repository, archive, self._history, local_log)
         if not found:
             return False
         if not writer.is_holder:  # Another instance may be restoring a reader's timeline.
