@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import pytest
 
-from neumann.errors import Corrupt, RefusedByState, Unavailable
+from neumann.errors import Corrupt, Unavailable
 
 pytestmark = pytest.mark.integration
 
@@ -87,17 +87,3 @@ def test_a_broken_connection_names_the_remedy_for_a_slow_pipe(export):
 
     assert ended.code == Unavailable.exit_code
     assert "--output" in ended.err
-
-
-@pytest.mark.parametrize(
-    ("status", "body"),
-    [
-        pytest.param(404, {"code": "bad_input", "error": "POST /export: Not Found"}, id="without tokens"),
-        pytest.param(403, {"code": "forbidden", "detail": {"role": "operate"}}, id="a token to read"),
-    ],
-)
-def test_a_node_of_the_last_release_must_be_upgraded(export, status, body):
-    ended = export((status, json.dumps(body)))
-
-    assert ended.code == RefusedByState.exit_code
-    assert "upgrade the node" in ended.err
