@@ -10,6 +10,7 @@ from __future__ import annotations
 from neumann.backends.base import Backend
 from neumann.errors import ColdObject
 from neumann.format.names import CREATED, ENCRYPTED, WAL
+from neumann.format.system_files import has_content
 
 _UNUSED = b"This is a new repository of neumann's backups.\n"
 _USED = b"This repository has had neumann's backups.\n"
@@ -18,7 +19,7 @@ _USED = b"This repository has had neumann's backups.\n"
 
 def create(storage: Backend) -> None:
     """Mark a location. The mark is unused if the location has no log, even if it had a mark before."""
-    if not any(storage.list(folder, limit=1) for folder in (WAL, f"{ENCRYPTED}/{WAL}")):
+    if not any(has_content(storage.list(folder)) for folder in (WAL, f"{ENCRYPTED}/{WAL}")):
         storage.write(CREATED, _UNUSED)
     elif not storage.exists(CREATED):
         storage.write(CREATED, _USED)

@@ -65,3 +65,11 @@ def test_an_empty_repository_that_an_earlier_release_has_created_is_new(tmp_path
     (tmp_path / "neumann-repository").write_text("This is a repository of neumann's backups.\n")
 
     assert contents_of(file_env(), str(tmp_path), "") is Contents.NOTHING
+
+
+def test_a_system_file_in_the_log_directory_does_not_make_a_new_repository_used(tmp_path):
+    """Bug: if wal/ was a volume of its own, there was no repository, however often it was created."""
+    (tmp_path / "wal/lost+found").mkdir(parents=True)
+    create_repository(str(tmp_path))
+
+    assert contents_of(file_env(), str(tmp_path), "") is Contents.NOTHING
