@@ -118,11 +118,14 @@ def may_compare_write_time(sql: str) -> bool:
 def _find_offsets(sql: str, columns: Collection[str], names: set[str]) -> list[int]:
     """Return the ascending offsets that need COLLATE, and add possible aliases of `columns` to `names`."""
     offsets = set()
+    collated = set()  # A second COLLATE at these offsets would replace the statement's own.
     groups = [_Group()]
     before = ""
     left_end = 0
     for (word, end), (after, _) in pairwise(chain(words_of(sql), [("", 0)])):
         group = groups[-1]
+        if before == "collate":
+            collated.add(end)
         if word == "(":
             is_listed = before == "," and group.clause != "from"
             is_argument = before == "(" and group.opener in _PASSING
@@ -167,4 +170,4 @@ def _find_offsets(sql: str, columns: Collection[str], names: set[str]) -> list[i
                 names.add(name_of(word))
         before = word if "." not in (word, after) else before  # A qualifier does not count.
         left_end = left_end if word in ("not", "in") else end
-    return sorted(offsets)
+    return sorted(offsets - collated)

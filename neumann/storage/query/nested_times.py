@@ -88,7 +88,7 @@ def collate(sql: str, bindings: Bindings, modeled: ModeledFields) -> str:
     item_ends: set[int] = set()
     if labeled and not spelled.isdisjoint(_ITERATING):
         holders = {(table, fold_of(field)) for table, field, _ in nested}
-        item_ends = _ends_of_items(sql, modeled, holders, labeled)
+        item_ends = _ends_of_items(sql, modeled, holders, labels, labeled)
 
     positions: list[int] = []
     groups = [_Group()]
@@ -143,7 +143,9 @@ def _give_way(words: Sequence[str], group: _Group, positions: list[int]) -> None
     group.has_collation = True
 
 
-def _ends_of_items(sql: str, modeled: ModeledFields, holders: set[Column], labeled: set[int]) -> set[int]:
+def _ends_of_items(
+    sql: str, modeled: ModeledFields, holders: set[Column], labels: set[str], labeled: set[int]
+) -> set[int]:
     """Return the offsets after each `value` or `atom` of a json_each or json_tree that may yield times.
 
     `holders` are the columns with nested times, and `labeled` has the offset after each word with a label.
@@ -166,7 +168,8 @@ def _ends_of_items(sql: str, modeled: ModeledFields, holders: set[Column], label
         if any(origin == COMPUTED or isinstance(origin, JsonItems) for origin in read):
             return True
         names_label = items in selected_by_name or any(items.start < end < items.end for end in labeled)
-        return names_label and not read.isdisjoint(holders)
+        # A list of times is its own label, also where the statement has given it another name.
+        return any(names_label or column in labels for _, column in holders & read)
 
     return {
         mention.end

@@ -241,6 +241,7 @@ def parcels():
         "SELECT key FROM t WHERE '2024-01-15 09:00' IN (json_extract(last, '$.at'), 'never')",
         f"SELECT k FROM (SELECT key k, scans ->> '$' s FROM t), json_each(s) WHERE value > {BETWEEN}",
         f"SELECT k FROM (SELECT key k, scans s FROM t), json_each(s) WHERE value > {BETWEEN}",
+        f"WITH c(k, s) AS (SELECT key, scans FROM t) SELECT k FROM c, json_each(s) WHERE value > {BETWEEN}",
         f"SELECT key FROM t WHERE datetime(last ->> 'at') BETWEEN {BETWEEN} AND '2024-01-15 24:00:00'",
         "SELECT key FROM t WHERE last ->> 'at' LIKE '%T09:00:00Z'",
         f"SELECT key FROM t WHERE last ->> 'note' < '2024-01-15T10:00:00Z' AND last ->> 'at' != {BETWEEN}",
@@ -280,6 +281,7 @@ def test_other_values_beside_nested_times_keep_their_type_and_collation():
         "json_extract(last, '$.at') = lower(?) COLLATE NOCASE",
         f"last ->> 'at' > {BETWEEN} AND t.key = upper(t.key) COLLATE NOCASE",
         f"iif(last ->> 'at' > {BETWEEN}, t.key, '') COLLATE NOCASE = upper(t.key)",
+        "t.key COLLATE NOCASE IN (last ->> 'at', 'LATE')",
     ],
 )
 def test_the_own_collation_of_a_statement_holds_beside_a_nested_time(condition):
