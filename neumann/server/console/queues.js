@@ -37,7 +37,7 @@ function showQueues(metrics) {
         state === "failed" && jobs.failed ? failedJobsLink(labelText(label), jobs.failed) : formatCount(jobs[state]),
         "number",
       ]),
-      [jobs.waiting ? duration(jobs.oldest * 1000) : "-", "number spare"],
+      [jobs.waiting ? duration(jobs.oldest * 1000) : "-", "number"],
     ]),
   );
   setText(

@@ -21,6 +21,8 @@ from neumann.storage.query.lookup import IndexCopy
 from tests.storage.query.written import written_by
 from tests.support.query_state import index_of, run_with
 
+pytestmark = pytest.mark.integration
+
 NINE = datetime(2024, 1, 15, 9, tzinfo=UTC)
 ZONES = [UTC, timezone(timedelta(hours=5, minutes=30)), timezone(timedelta(hours=-11))]
 TIMES = [
@@ -229,7 +231,7 @@ class Generator:
 @pytest.mark.parametrize(
     "seed",
     [
-        *(pytest.param(seed, marks=pytest.mark.integration) for seed in range(2)),
+        *range(2),
         *(pytest.param(seed, marks=pytest.mark.release) for seed in range(2, 20)),
     ],
 )
