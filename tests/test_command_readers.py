@@ -21,6 +21,7 @@ import neumann
 from neumann.backup.archive import search
 from neumann.backup.restore.entries import EntrySummary, describe_command
 from neumann.backup.restore.later_writes import LaterWrites
+from neumann.client.recent_writes import RecentWrites
 from neumann.client.row_cache import RowCache
 from neumann.format import command, validation
 from neumann.format.change_page import PAGE_BYTES, ChangePage, slot_of
@@ -209,6 +210,16 @@ def its_writer_caches_what_it_wrote(applied):
     for row in BEFORE:
         packed, _, _ = after[row]
         assert cache.find(*split_row_key(row), stale=True) == (None if packed is None else after[row])
+
+
+@reader("client/recent_writes.py")
+def its_writer_remembers_the_rows_that_it_wrote(applied):
+    recent = RecentWrites()
+
+    recent.add(applied.command, index=1)
+
+    rows = BEFORE | applied.written
+    assert {row for row in rows if recent.revision(*split_row_key(row))} == applied.written.keys()
 
 
 # --- readers of the stored log -------------------------------------------------------------------

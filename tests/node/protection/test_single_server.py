@@ -42,7 +42,10 @@ def test_a_second_server_waits_until_the_first_has_stopped(tmp_path, is_copy):
         if not new.is_running():
             if is_copy:
                 shutil.rmtree(new.data, ignore_errors=True)
-                shutil.copytree(old.data, new.data)
+                try:
+                    shutil.copytree(old.data, new.data)
+                except shutil.Error:  # The running server has renamed a file during the copy.
+                    return False
             Member.start(new)
         return record_in(repository).answers
 
