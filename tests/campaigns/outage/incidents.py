@@ -316,6 +316,7 @@ def archive_gap(site: Site) -> Iterator[State]:
         if b"unarchived" in segment.read_bytes():
             segment.unlink()
     _wait_for_problem_of_repository(site)
+    site.archive_gap_row(is_open=True)
     yield _open_gap("no backup follows")
 
 

@@ -73,6 +73,7 @@ def retire_rehearsal(site: Site) -> str:
 def take_backup(site: Site) -> str:
     start_nodes(site)
     site.must("n1", "backup")
+    site.archive_gap_row(is_open=False)
     return "n1"
 
 

@@ -133,6 +133,19 @@ class Site(Cluster):
         if self.archiving != "off":
             self.must(node_id, "archive-flush")
 
+    def archive_gap_row(self, *, is_open: bool) -> None:
+        """Wait until the leader has recorded this state of the gap, and archive that write.
+
+        `archive_timeout` would do that within a minute, but the minutes of an incident do not really pass.
+        """
+
+        def is_recorded() -> bool:
+            response = self["n1"].request("GET", "/kv/neumann_archive/gap")
+            return response.status == 200 and response.body["open"] == is_open
+
+        wait_until(is_recorded, "the leader has recorded the gap")
+        self.must("n1", "archive-flush")
+
     def boot(self, *node_ids: str) -> None:
         """Start these nodes, and wait only until they are live, because they may never serve."""
         for node_id in node_ids:
