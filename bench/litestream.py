@@ -227,7 +227,10 @@ def _sizes(directory: Path) -> dict[Path, int]:
 
 
 def _megabytes(directory: Path) -> float:
-    return sum(_sizes(directory).values()) / 1e6
+    sizes = _sizes(directory)
+    # For a moment, a sealed segment lies beside the part that it replaces.
+    replaced = {path.with_name(f"{path.name}.part") for path in sizes}
+    return sum(size for path, size in sizes.items() if path not in replaced) / 1e6
 
 
 def _restore_ours(repo: Path, target: Path, until: str | None) -> None:
