@@ -306,9 +306,15 @@ def test_failed_jobs_lead_to_their_errors_and_to_their_retry(browser, store):
     assert copy(browser, "#list-jobs").startswith("neumann-admin jobs --failed --data-dir ")
 
     # On a phone, the error is in sight, and the focus has moved with the view.
+    # Bug: a list of tables that arrived after the rows pushed them out of the window.
     browser.resize(*PHONE)
+    browser.run(
+        """const fetchNow = fetch;
+        const pause = (url) => new Promise(done => setTimeout(done, /kv$/.test(url) ? 300 : 0));
+        window.fetch = (url, options) => pause(url).then(() => fetchNow(url, options))"""
+    )
     browser.click("#queues tr:last-child a")
-    browser.wait("rows.checkVisibility() && rows.rows.length == 1")
+    browser.wait("rows.checkVisibility() && rows.rows.length == 1 && internal.checkVisibility()")
     assert 'no server for <b>"mail" & co' in browser.run("return rows.rows[0].cells[1].innerText")
     assert browser.is_in_sight("#rows td:nth-child(2)")
     assert browser.run("return document.activeElement.innerText") == "Data"

@@ -10,6 +10,7 @@ const INTERNAL_TABLE = /^(locks$|neumann_(archive$|expiry$|models$|lock_queue$|j
 
 let latestRead = null; // the promise of the latest read, so that an outdated response is ignored
 let readRequest = null; // its AbortController
+let tablesListed = null; // resolves when the latest list of tables is on the page
 let shownLink = ""; // the URL of the place that the grid shows, without its `row`
 let pageTurns = Promise.resolve(); // resolves when all presses of Previous and Next have been handled
 let hasQueryFailedAgain = false; // whether the shown query has also failed when the page repeated it
@@ -19,7 +20,7 @@ const gridLink = (place) => linkTo({ ...place, row: "" });
 // Shows a place. The tables are listed when the tab opens, and to find the first one if the place names nothing.
 // A query may be costly, so a visit to another tab does not run it again.
 function showData(place, { isNewView, isResumed, isOutdated }) {
-  if (isNewView || isOutdated || !(place.table || place.sql)) showTables();
+  if (isNewView || isOutdated || !(place.table || place.sql)) tablesListed = showTables();
   markOpenTable();
 
   const isShown = gridLink(place) === shownLink;
@@ -170,9 +171,11 @@ const pageNumber = ({ start, page }) => (start ? Math.max(2, parseInt(page) || 0
 function showPage(place, { isNewView }) {
   if (gridLink(place) !== shownLink) byId("prefix").value = place.prefix ?? "";
   const hasFailedJobs = place.table === FAILED_JOBS_TABLE;
+  const scrollsToFirstRow = hasFailedJobs && isNewView;
 
   const work = async (signal) => {
     const page = await readPage(place, signal);
+    if (scrollsToFirstRow) await tablesListed; // on a phone, a later list would push the row out of sight
     return { ...page, open: await readOpenRow(place, page, signal), hint: await readPrefixHint(place, page, signal) };
   };
   const show = ({ rows, cursor, storedPrefix, open, hint }) => {
@@ -181,7 +184,7 @@ function showPage(place, { isNewView }) {
       const row = [...rows, open].find((each) => each?.key === key);
       return row && [keyText(key), indentedJson(row.value)];
     };
-    if (hasFailedJobs && isNewView) byId("rows").rows[0]?.scrollIntoView({ block: "nearest" });
+    if (scrollsToFirstRow) byId("rows").rows[0]?.scrollIntoView({ block: "nearest" });
 
     const keys = storedPrefix === (place.prefix ?? "") ? "" : " of the tuple keys with this prefix";
     const note = `Page ${pageNumber(place)}${keys}. Select a row to see its whole value.`;
