@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from neumann.backends.base import Backend
-from neumann.backup.archive import writer
+from neumann.backup.archive.history_files import find_in_later_file
 from neumann.format import names
 from neumann.format.ids import Timeline
 from neumann.remedy import admin_command
@@ -17,7 +17,7 @@ from neumann.remedy import admin_command
 
 def is_in_later_file(repository: Backend, timeline: Timeline) -> bool:
     """Return whether an intact history file of a descendant has the records of this timeline."""
-    return writer.find_in_later_file(repository, names.WAL, timeline) is not None
+    return find_in_later_file(repository, names.WAL, timeline) is not None
 
 
 def history_remedy(repository: Backend, key_file: str, timeline: Timeline, listed: Iterable[str]) -> str:
