@@ -195,3 +195,20 @@ def test_a_cold_table_file_is_not_checked_and_not_reused(tmp_path):
 
     assert create(repository, months.same_rows(oldest.id), 0).moved_bytes
     assert not storage.cold
+
+
+def test_a_cold_manifest_refuses_no_backup_in_a_repository_without_log(tmp_path):
+    """Bug: only the log could show the owner, although the newest backup names it too."""
+    months = with_segments(tmp_path, 4)
+    storage, repository = in_memory(months)
+    newest, *_, oldest = repository.backups()
+    for name in repository.backend.list("wal"):
+        repository.backend.remove(f"wal/{name}")
+    storage.cold |= {key for key in storage.objects if key.endswith(f"{oldest.id}/manifest")}
+    assert storage.cold
+    months.cluster.put("other", 1)
+
+    taken = create(repository, months.same_rows(newest.id), 0).manifest.snapshot_id
+
+    assert taken != newest.id
+    assert repository.backend.exists(f"snapshots/{taken}/manifest")
