@@ -202,6 +202,27 @@ class Admission:
             )
         return verdict
 
+    async def check_reload(self) -> None:
+        """Raise if these settings must not replace those of a running store. This only reads.
+
+        A store that is in use is reloaded even during an outage or a conflict, but not with the wrong
+        repository. A placeholder is also refused if the repository fails, unless that is merely silent.
+        """
+        config = self._config
+        if not config.backup.protect or not (self._may_replace or await self._is_placeholder()):
+            return
+
+        compare = partial(leftover.compare, config=config, deadline=Deadline(self._clock, SILENCE_S_MIN))
+        try:
+            async with asyncio.timeout(SILENCE_S_MIN):
+                await in_thread(self._files, compare)
+        except NeumannError as error:
+            is_wrong_repository = isinstance(error, ArchiveGap) or leftover.is_of_another_cluster(error)
+            if is_wrong_repository or await self._is_placeholder():
+                raise
+        except TimeoutError:
+            return
+
     async def _compare(self, deadline: Deadline) -> DirectoryVerdict:
         """Compare once. Raises Unavailable if the repository is silent until the deadline."""
         config = self._config
