@@ -18,7 +18,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from neumann.storage.store.stored_types import INTEGER, OF_CLASS, OTHER, REAL, TEXT
+from neumann.storage.store.stored_types import OF_CLASS, OTHER
 
 _INTEGERS = (int, bool)
 """A boolean is 1 or 0 to SQL."""
@@ -61,11 +61,6 @@ class Affinity:
     @property
     def stored_types(self) -> set[int]:
         return {OF_CLASS.get(value_class, OTHER) for value_class in self.classes} | self.indexed_types
-
-    @property
-    def is_mixed(self) -> bool:
-        """Whether the field holds integers as well as floats or texts."""
-        return INTEGER in self.stored_types and bool({REAL, TEXT} & self.stored_types)
 
     def learn(self, value: Any) -> bool:
         """Record a value that the statement has read, and return whether that changes `is_integer`."""
