@@ -167,6 +167,7 @@ class LsmTree:
                 else:
                     version = peeked
 
+            # This repeats `_live_versions`, which would need a generator that is resumed for each row.
             if version is None or (value := version[0]) is None:
                 versions.append(None)
                 continue
