@@ -370,6 +370,12 @@ def test_archiving_does_not_begin_in_another_clusters_archive(
     assert other.manifest.history.cluster_id.hex() in refused.err
     assert online(*list_command).json["restore_points"] == points, "nothing was asked of the node"
 
+    # Bug: a repository with another cluster's backups passed if it had no log.
+    (tmp_path / "backups" / "snapshots").mkdir(parents=True)
+    other.put("k", 1)
+    other.snapshot(backup=f"{tmp_path}/backups/snapshots")
+    assert online("archive-check", "--begin", "--repo", tmp_path / "backups").code == WrongHistory.exit_code
+
     assert online("archive-check", "--begin", "--wal-dir", server.archive).code == 0
 
 
