@@ -144,8 +144,9 @@ class Codec(Generic[M]):
 
     def _round_trip_error(self, key: str, difference: compare.Difference) -> ModelMismatch:
         """Build the error for a value that would be read back changed."""
-        path, put, read = difference
-        if excluded := schema.excluded_field_on(self.model, path.replace("[...]", "").split(".")):
+        path, put, read, in_untyped = difference
+        steps = path.replace("[...]", "").split(".")
+        if excluded := in_untyped or schema.excluded_field_on(self.model, steps):
             return self._excluded_field_error(key, excluded)
 
         subject = f"its field {path}" if path else "it"

@@ -204,6 +204,56 @@ def test_a_value_in_an_excluded_field_is_refused(value):
     assert "secret" not in str(refused.value)
 
 
+class Event(pydantic.BaseModel, extra="allow"):
+    payload: Any = None
+    by_name: dict[str, Any] = {}
+    items: list[Any] = []
+
+
+@dataclass
+class PlainEvent:
+    payload: Any
+
+
+@pydantic.dataclasses.dataclass
+class Login:
+    token: str = pydantic.Field("", exclude=True)
+
+
+WITH_HASH = User(password_hash="secret")
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        pytest.param(Event(payload=WITH_HASH), id="Any"),
+        pytest.param(Event(by_name={"ann": WITH_HASH}), id="dict of Any"),
+        pytest.param(Event(items=[1, User(), WITH_HASH]), id="list of Any"),
+        pytest.param(Event(author=WITH_HASH), id="extra field"),
+        pytest.param(Event(payload=Event(author=WITH_HASH)), id="nested extra field"),
+        pytest.param(Event(payload=User(scratch={"token": "secret"})), id="changed inside"),
+        pytest.param(Event(payload=Team(admins={"ann": RequiredHash(password_hash="secret")})), id="nested"),
+        pytest.param(Event(payload=pydantic.RootModel[list[User]]([WITH_HASH])), id="root model"),
+        pytest.param(Event(payload=Login("secret")), id="pydantic dataclass"),
+        pytest.param(PlainEvent(PlainEvent((WITH_HASH,))), id="dataclass"),
+    ],
+)
+def test_a_value_in_an_excluded_field_is_refused_inside_an_untyped_field(value):
+    """Bug: a put dropped it in silence, because any plain form of the model passed the check."""
+    with pytest.raises(ModelMismatch, match=r"(password_hash|scratch|token) has exclude=True") as refused:
+        round_trip(value)
+
+    assert "secret" not in str(refused.value)
+
+
+def test_a_model_that_loses_nothing_is_accepted_inside_an_untyped_field():
+    stored = {"users": [{"name": "ann"}], "admins": {}}
+
+    assert round_trip(Event(payload=Team(users=[User()]))).payload == stored
+    # Outside a BaseModel, pydantic's dataclass is stored as a standard one.
+    assert round_trip(PlainEvent(Login("secret"))).payload == {"token": "secret"}
+
+
 def test_an_update_does_not_erase_the_stored_value_of_an_excluded_field():
     update = TableCodec("t", User, None, Warnings()).updater("k", lambda user: user)
 
