@@ -2,15 +2,16 @@
 
 A nested value is JSON text, and what SQLite extracts from it has no collation. So `collate` inserts one
 wherever a statement extracts a time: at a JSON path that has its *label*, which is the name of the innermost
-field around it, and at the items of a list of times. The result of a function gets its argument's collation.
+field around it, and at the items of a list of times. The result of a function gets its argument's collation,
+and so does whatever is extracted from that result.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import re
-from bisect import bisect_left
-from collections.abc import Mapping, Sequence
+from bisect import bisect_left, bisect_right, insort
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from itertools import pairwise
 
@@ -18,7 +19,7 @@ from neumann.errors import BadInput
 from neumann.storage.query.columns import fold, fold_of
 from neumann.storage.query.instants import COLLATE
 from neumann.storage.query.modeled import NESTED_TIME, ModeledFields
-from neumann.storage.query.scopes import COMPUTED, Column, JsonItems, Scopes
+from neumann.storage.query.scopes import Column, Computed, JsonItems, Mention, Origin, Scopes
 from neumann.storage.query.spelling import name_of, names_in, words_of
 from neumann.storage.query.usage import Bindings
 
@@ -27,16 +28,22 @@ _ITERATING = ("json_each", "json_tree")
 _ITEM_COLUMNS = ("value", "atom")
 _NAME_COLUMNS = ("key", "fullkey", "path")
 _PARAMETER_SIGNS = ("?", ":", "@", "$")
+_CONSTANT_SIGNS = ("'", *_PARAMETER_SIGNS)
 _COMPARING = frozenset({"<", ">", "=", "is", "between"})
 _BEFORE_A_CONDITION = frozenset(
     {"select", "where", "having", "on", "by", "and", "or", "when", "then", "else", ","}
 )
+_BEFORE_A_CRITERION = ("where", "having", "on", "by", "when")
+_BEFORE_A_RESULT = ("select", "then", "else")
 _BEFORE_AN_ITEM = _BEFORE_A_CONDITION | _COMPARING | {"distinct", "not", "case", "("}
 _ITEM_HEADER = re.compile(
     r"""[\s(]*+(?:(?:\w++|"[^"]*+"|`[^`]*+`|\[[^]]*+])\s*+\.\s*+)?"""  # a qualifier
     rf"""["`\[]?(value|atom)["`\]]?{re.escape(COLLATE)}[\s)]*+""",
     re.IGNORECASE,
 )
+
+_Mentions = Sequence[tuple[Mention, set[Origin]]]
+"""Each word that may name a column, with what it stands for."""
 
 
 @dataclasses.dataclass
@@ -45,6 +52,7 @@ class _Group:
 
     Attributes:
         opener: The word before the parentheses, such as the name of a function, or "case".
+        opening: The position of the opening parenthesis, or of CASE.
         is_path: Whether the current word is a part of a JSON path.
         start: The position at which the current condition, or other expression, begins.
         operator: The position of its comparison, or 0.
@@ -52,6 +60,7 @@ class _Group:
     """
 
     opener: str = ""
+    opening: int = 0
     is_path: bool = False
     start: int = 0
     operator: int = 0
@@ -85,10 +94,17 @@ def collate(sql: str, bindings: Bindings, modeled: ModeledFields) -> str:
         for word, end in zip(words, ends, strict=False)
         if (has_bound_label if word.startswith(_PARAMETER_SIGNS) else _has_label(word, labels))
     }
+    holders = {(table, fold_of(field)) for table, field, _ in nested}
     item_ends: set[int] = set()
     if labeled and not spelled.isdisjoint(_ITERATING):
-        holders = {(table, fold_of(field)) for table, field, _ in nested}
-        item_ends = _ends_of_items(sql, modeled, holders, labels, labeled)
+        item_ends = _ends_of_items(_mentions(sql, modeled), holders, labels, labeled)
+
+    # Where neither the document nor the path has a label, the document may stand for one that has.
+    derived: set[int] = set()
+    if labeled and (extractions := [*_unlabeled_extractions(words, ends, labeled)]):
+        lists = {(table, column) for table, column in holders if column in labels}
+        carriers = _Carriers(_mentions(sql, modeled), lists, labeled, _criteria(words, ends))
+        derived = {at for document, at in extractions if carriers.may_yield_times(document)}
 
     positions: list[int] = []
     groups = [_Group()]
@@ -96,7 +112,9 @@ def collate(sql: str, bindings: Bindings, modeled: ModeledFields) -> str:
         group = groups[-1]
         if word == "collate":
             _give_way(words, group, positions)
-        elif word.startswith(("'", *_PARAMETER_SIGNS)):
+        elif at in derived:
+            positions.append(at)
+        elif word.startswith(_CONSTANT_SIGNS):
             if ends[at] in labeled and (group.is_path or _follows_arrow(words, at)):
                 positions.append(_last_of_parameter(words, at))
         elif _is_document(words, at, group.opener):
@@ -120,11 +138,12 @@ def _follow(words: Sequence[str], at: int, groups: list[_Group]) -> None:
     word, group = words[at], groups[-1]
     if word in ("(", "case"):
         is_path = (group.is_path or _follows_arrow(words, at)) and words[at + 1] != "select"
-        groups.append(_Group(words[at - 1] if word == "(" else word, is_path, start=at + 1))
+        groups.append(_Group(words[at - 1] if word == "(" else word, at, is_path, start=at + 1))
     elif len(groups) > 1 and (word == ")" or (word, group.opener) == ("end", "case")):
         groups.pop()
     elif word in _BEFORE_A_CONDITION:
-        groups[-1] = _Group(group.opener, group.is_path or group.opener in _EXTRACTING, start=at + 1)
+        is_path = group.is_path or group.opener in _EXTRACTING
+        groups[-1] = _Group(group.opener, group.opening, is_path, start=at + 1)
     elif word in _COMPARING and not group.operator:
         is_arrow = _follows_arrow(words, at + 1)
         group.operator = 0 if is_arrow else at
@@ -143,16 +162,91 @@ def _give_way(words: Sequence[str], group: _Group, positions: list[int]) -> None
     group.has_collation = True
 
 
+def _mentions(sql: str, modeled: ModeledFields) -> _Mentions:
+    scopes = Scopes(sql, {fold(table): {*map(fold_of, fields)} for table, fields in modeled.items()})
+    return [(mention, scopes.origins(mention)) for mention in scopes.mentions]
+
+
+def _unlabeled_extractions(
+    words: Sequence[str], ends: Sequence[int], labeled: set[int]
+) -> Iterator[tuple[Computed, int]]:
+    """Yield each document from which something is extracted without a label, and the position for COLLATE.
+
+    That is the end of a constant path, where the statement's own COLLATE still wins, or else of the document.
+    """
+    groups = [_Group()]
+    for at, end in enumerate(ends):
+        inner, depth = groups[-1], len(groups)
+        _follow(words, at, groups)
+        if end in labeled or not _is_document(words, at, groups[-1].opener):
+            continue
+
+        path = at + (2 if words[at + 1] == "," else 3 + (words[at + 3] == ">"))
+        is_constant = words[path].startswith(_CONSTANT_SIGNS) or words[path].isdecimal()
+        if not is_constant or ends[path] not in labeled:
+            start = ends[inner.opening] if len(groups) < depth else end - len(words[at])
+            yield Computed(start, end), _last_of_parameter(words, path) if is_constant else at
+
+
+def _criteria(words: Sequence[str], ends: Sequence[int]) -> dict[int, int]:
+    """Map the end of each word to the offset of the innermost WHERE, ORDER BY or the like around it, or 0."""
+    criteria = {}
+    groups = [_Group()]
+    by_depth = {0: 0, 1: 0}
+    for at, end in enumerate(ends):
+        depth = len(groups)
+        _follow(words, at, groups)
+        if words[at] in _BEFORE_A_CRITERION:
+            by_depth[depth] = end
+        elif words[at] in _BEFORE_A_RESULT or len(groups) > depth:
+            by_depth[len(groups)] = by_depth[len(groups) - 1]
+        criteria[end] = by_depth[len(groups)]
+    return criteria
+
+
+class _Carriers:
+    """The words that carry nested times: those with a label, and the aliases of expressions with such words.
+
+    `lists` are the columns that are themselves lists or dicts of times, and `criteria` is from `_criteria`.
+    """
+
+    def __init__(
+        self, mentions: _Mentions, lists: set[Column], labeled: set[int], criteria: Mapping[int, int]
+    ) -> None:
+        self._lists = lists
+        self._criteria = criteria
+        self._ends = sorted(labeled)
+
+        # An alias can be used before its definition, so repeat this until it finds no more.
+        while len(others := self._add(mentions)) < len(mentions):
+            mentions = others
+
+    def may_yield_times(self, origin: Origin) -> bool:
+        """Return whether nested times get into a value. Those that only select or sort it do not."""
+        if not isinstance(origin, Computed | JsonItems):
+            return origin in self._lists
+        inside = self._ends[bisect_right(self._ends, origin.start) : bisect_right(self._ends, origin.end)]
+        return any(self._criteria[end] <= origin.start for end in inside)
+
+    def _add(self, mentions: _Mentions) -> _Mentions:
+        """Add the mentions that are known to carry times, and return the others."""
+        others = []
+        for mention, origins in mentions:
+            if any(map(self.may_yield_times, origins)):
+                insort(self._ends, mention.end)
+            else:
+                others.append((mention, origins))
+        return others
+
+
 def _ends_of_items(
-    sql: str, modeled: ModeledFields, holders: set[Column], labels: set[str], labeled: set[int]
+    mentions: _Mentions, holders: set[Column], labels: set[str], labeled: set[int]
 ) -> set[int]:
     """Return the offsets after each `value` or `atom` of a json_each or json_tree that may yield times.
 
     `holders` are the columns with nested times, and `labeled` has the offset after each word with a label.
     Other items must stay as they are, because no key or index can be looked up in another collation.
     """
-    scopes = Scopes(sql, {fold(table): {*map(fold_of, fields)} for table, fields in modeled.items()})
-    mentions = [(mention, scopes.origins(mention)) for mention in scopes.mentions]
     selected_by_name = {
         origin for mention, origins in mentions if mention.name in _NAME_COLUMNS for origin in origins
     }
@@ -165,7 +259,7 @@ def _ends_of_items(
             if items.start < mention.end < items.end
             for origin in origins
         }
-        if any(origin == COMPUTED or isinstance(origin, JsonItems) for origin in read):
+        if any(isinstance(origin, Computed | JsonItems) for origin in read):
             return True
         names_label = items in selected_by_name or any(items.start < end < items.end for end in labeled)
         # A list of times is its own label, also where the statement has given it another name.

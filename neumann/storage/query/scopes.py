@@ -21,10 +21,16 @@ class JsonItems(NamedTuple):
     end: int
 
 
+class Computed(NamedTuple):
+    """An expression, such as a result column, whose words are between these offsets in the statement."""
+
+    start: int
+    end: int
+
+
 Column = tuple[str, str]
-"""A stored table and its column, or COMPUTED."""
-COMPUTED: Column = ("", "")
-Origin = Column | JsonItems
+"""A stored table and its column."""
+Origin = Column | JsonItems | Computed
 
 _JSON_COLUMNS = frozenset({"key", "value", "type", "atom", "id", "parent", "fullkey", "path"})
 _LATER_CLAUSES = frozenset({"where", "group", "having", "window", "order", "limit"})
@@ -60,7 +66,7 @@ class _Select:
 
     outer: _Select | None
     sources: list[tuple[str, str | _Query | JsonItems]] = dataclasses.field(default_factory=list)
-    results: list[tuple[str, Mention | None]] = dataclasses.field(default_factory=list)
+    results: list[tuple[str, Mention | Computed]] = dataclasses.field(default_factory=list)
 
 
 @dataclasses.dataclass(eq=False)
@@ -186,7 +192,7 @@ class Scopes:
         end = self._ends[at]
         return Mention(select, qualifier, name_of(words[at]), function, end - len(words[at]), end)
 
-    def _result_column(self, first: int, last: int, select: _Select) -> tuple[str, Mention | None]:
+    def _result_column(self, first: int, last: int, select: _Select) -> tuple[str, Mention | Computed]:
         """Return an item of `_Select.results` for the words between these positions."""
         words = self._words
         if words[last] == "*":
@@ -198,7 +204,7 @@ class Scopes:
             return name_of(words[last]), self._mention_at(column_at, select)
 
         has_alias = words[last - 1] not in _OPERATORS
-        return name_of(words[last]) if has_alias else "", None
+        return name_of(words[last]) if has_alias else "", Computed(self._ends[first - 1], self._ends[last])
 
     # --- resolving names -----------------------------------------------------------------------------
 
@@ -237,12 +243,15 @@ class Scopes:
         return self._in_results(query.first, results, name)
 
     def _in_results(
-        self, select: _Select, results: Sequence[tuple[str, Mention | None]], name: str
+        self, select: _Select, results: Sequence[tuple[str, Mention | Computed]], name: str
     ) -> set[Origin]:
         """Return the origins of the first of these result columns that has this name."""
-        for shown, mention in results:
-            if shown == name:
-                return self._resolve(select, mention.qualifier, mention.name) if mention else {COMPUTED}
-            if shown == "*" and mention and (origins := self._resolve(select, mention.qualifier, name)):
+        for shown, item in results:
+            if isinstance(item, Computed):
+                if shown == name:
+                    return {item}
+            elif shown == name:
+                return self._resolve(select, item.qualifier, item.name)
+            elif shown == "*" and (origins := self._resolve(select, item.qualifier, name)):
                 return origins
         return set()

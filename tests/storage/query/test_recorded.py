@@ -242,6 +242,17 @@ def parcels():
         f"SELECT k FROM (SELECT key k, scans ->> '$' s FROM t), json_each(s) WHERE value > {BETWEEN}",
         f"SELECT k FROM (SELECT key k, scans s FROM t), json_each(s) WHERE value > {BETWEEN}",
         f"WITH c(k, s) AS (SELECT key, scans FROM t) SELECT k FROM c, json_each(s) WHERE value > {BETWEEN}",
+        f"SELECT k FROM (SELECT key k, scans s FROM t) WHERE s ->> 0 > {BETWEEN}",
+        f"WITH c(k, s) AS (SELECT key, scans FROM t) SELECT k FROM c WHERE c.s ->> '$[#-1]' > {BETWEEN}",
+        "SELECT k FROM (SELECT key k, scans s FROM t) ORDER BY json_extract(s, '$[0]') DESC LIMIT 1",
+        "SELECT k FROM (SELECT key k, scans s, 0 n FROM t) WHERE '2024-01-15 09:00' IN (s ->> n, 'never')",
+        "SELECT k FROM (SELECT k, json(s) j FROM (SELECT key k, ifnull(scans, '[]') s FROM t)) "
+        f"GROUP BY k HAVING MAX(j ->> 0) > {BETWEEN}",
+        "SELECT k FROM (SELECT t.key k, json_group_array(value ->> 'at') s FROM t, json_each(steps) "
+        f"GROUP BY 1) WHERE s ->> 0 > {BETWEEN}",
+        f"SELECT key FROM t WHERE coalesce(scans, '[]') ->> 0 > {BETWEEN}",
+        f"SELECT key FROM t WHERE json_extract(CASE WHEN 1 THEN scans END, '$[0]') > {BETWEEN}",
+        f"SELECT key FROM t WHERE (SELECT scans FROM t u WHERE u.key = t.key) ->> 0 > {BETWEEN}",
         f"SELECT key FROM t WHERE datetime(last ->> 'at') BETWEEN {BETWEEN} AND '2024-01-15 24:00:00'",
         "SELECT key FROM t WHERE last ->> 'at' LIKE '%T09:00:00Z'",
         f"SELECT key FROM t WHERE last ->> 'note' < '2024-01-15T10:00:00Z' AND last ->> 'at' != {BETWEEN}",
@@ -290,6 +301,20 @@ def test_the_own_collation_of_a_statement_holds_beside_a_nested_time(condition):
     assert rows_of(parcels(), sql, [LATE] if "?" in sql else []) == [("late",)]
 
 
+@pytest.mark.parametrize(
+    "condition",
+    [
+        "a ->> 1 = 'LATE' COLLATE NOCASE",
+        "a ->> 1 COLLATE NOCASE = 'LATE'",
+        "json_extract(a, '$[1]') = 'LATE' COLLATE NOCASE",
+        "l ->> 'note' < '2024-01-15T10:00:00Z'",
+    ],
+)
+def test_a_text_in_a_renamed_value_keeps_its_collation(condition):
+    sql = f"SELECT k FROM (SELECT key k, last l, json_array(scans ->> 0, key) a FROM t) WHERE {condition}"
+    assert rows_of(parcels(), sql) == [("late",)]
+
+
 def test_a_collation_that_a_nested_time_would_replace_is_refused():
     sql = f"SELECT key FROM t WHERE CASE WHEN last ->> 'at' > {BETWEEN} THEN key END = 'LATE' COLLATE NOCASE"
     with pytest.raises(BadInput, match="COLLATE"):
@@ -309,8 +334,24 @@ def test_items_that_are_no_times_stay_texts_beside_a_nested_time(document):
     assert rows_of(view, sql, [EARLY]) == [(day,)]
 
 
+@pytest.mark.parametrize(
+    "step",
+    [
+        "(SELECT value FROM json_each(steps) ORDER BY value ->> 'at' DESC LIMIT 1)",
+        "CASE WHEN (last ->> 'at') > '2024' THEN steps -> 0 END",
+    ],
+)
+def test_a_text_stays_one_in_a_value_that_a_nested_time_has_only_selected(step):
+    day = "2024-01-15"
+    row = {"last": {"at": LATE}, "steps": [{"at": LATE, "note": day}]}
+    view = written_by({"t": [Parcel]}, t={"a": row}, days={day: {}, f"{day} 00:00": {}})
+    sql = f"SELECT d.key FROM (SELECT {step} AS s FROM t) JOIN days d ON d.key = s ->> 'note'"
+
+    assert rows_of(view, sql) == [(day,)]
+
+
 def test_an_incomplete_statement_on_nested_times_is_refused():
-    sql = "WITH c(value, n) AS (SELECT s.value, last ->> ?1 FROM t, json_each(scans) s) SELECT * FROM c"
+    sql = "WITH c(value, n) AS (SELECT s.value ->> 0, last ->> ?1 FROM t, json_each(scans) s) SELECT * FROM c"
     for end in range(sql.index("SELECT *")):
         with pytest.raises(BadInput):
             run_query(parcels(), sql[:end], ["at"])
