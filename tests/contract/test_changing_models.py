@@ -310,6 +310,28 @@ def test_a_range_is_refused_until_it_can_compare_all_values(db, name, incomparab
     assert overdue(db) == ["3", "0"]
 
 
+@pytest.mark.parametrize("where", [None, {"team": 2}, {"team": one_of([1, 2])}])
+def test_a_range_is_refused_if_it_cannot_compare_a_write_of_its_transaction(db, name, where):
+    """Bug: it left out that row in silence."""
+    due = datetime(2021, 1, 1, tzinfo=UTC)
+
+    def write_and_find(tx, last_due, where):
+        invoices = tx.table(name, Invoice)
+        invoices.put("a", Invoice(1, due))
+        invoices.put("b", Invoice(2))
+        invoices.put("c", Invoice(2, due))
+        invoices.put("d", Invoice(2, last_due))
+        return [row.key for row in invoices.find(where, order_by="due", start=due)]
+
+    naive = due.replace(tzinfo=None)
+    with pytest.raises(BadInput) as refused:
+        db.transact(lambda tx: write_and_find(tx, naive, where))
+    assert refused.value.detail == {"table": name, "field": "due"}
+
+    assert db.transact(lambda tx: write_and_find(tx, due, where))[-2:] == ["c", "d"]
+    assert db.transact(lambda tx: write_and_find(tx, naive, {"team": 1})) == ["a"]
+
+
 def test_a_range_omits_nan(db, name):
     @dataclass
     class Reading:
