@@ -225,7 +225,7 @@ def test_latest_survives_a_bad_sector_and_a_check_records_it(months, bad_sectors
     assert repository.restore(months.root / "new", until="latest").rows == 4
     assert any(str(path) in problem.message for problem in repository.verify().problems)
     assert repository.list().backups
-    assert read_losses(months.repository()).messages
+    assert read_losses(months.repository()).known
     assert path.exists()
 
 

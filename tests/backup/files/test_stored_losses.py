@@ -34,7 +34,7 @@ def test_a_loss_is_known_from_the_record_of_0_3_0_and_from_fields(months, fault)
     files = months.repository()
     FAULTS[fault](months)
 
-    # The first check records each problem as fields, and as a message in `errors`, which 0.3.0 reads.
+    # The first check records each problem as fields. Release 0.17.0 needs as many `errors`.
     reported = len(repo.verify().problems)
     record = files.read_record("log", "losses")
     segments = read_losses(files).segments
