@@ -3,6 +3,9 @@
 `message` says what failed and where; `remedy` says how to fix it. `code` is the stable identifier in JSON
 responses and RPC errors. `code`, `exit_code` and `http_status` belong to the class, so one condition has the
 same numbers on every interface.
+
+A caller decides by an error's class or `detail`, never by its text. One that knows more than the code that
+has failed calls `add_context`, `add_steps` or `prepend_step`. tests/test_tidy.py checks both rules.
 """
 
 from __future__ import annotations
@@ -35,9 +38,19 @@ class NeumannError(Exception):
     def remedy(self, text: str) -> None:
         self._remedy = text
 
+    def add_context(self, context: str) -> None:
+        """Begin the message with what the failure means to the caller."""
+        self.message = f"{context}: {self.message}"
+
     def add_steps(self, *steps: str) -> None:
-        """Append steps to the remedy, for a caller that knows more than the code that has failed."""
+        """Append steps to the remedy."""
         self._remedy = "; ".join(filter(None, [self._remedy, *steps]))
+
+    def prepend_step(self, step: str, *, is_alternative: bool = False) -> None:
+        """Begin the remedy with `step`. If it `is_alternative`, the rest follows after "or"."""
+        rest = f"or: {self._remedy or 'try again'}" if is_alternative else self._remedy
+        self._remedy = step
+        self.add_steps(rest)
 
     def __str__(self) -> str:
         return end_lines_at_commands(f"{self.message}; {self.remedy}" if self._remedy else self.message)
