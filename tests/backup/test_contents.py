@@ -34,20 +34,20 @@ def test_all_questions_see_the_same_files(tmp_path, root, file, shows_use):
 
 def test_the_mark_is_unused_only_after_a_creation_without_log(tmp_path):
     backend = backends_of(file_env()).backend(str(tmp_path))
-    assert not creation_mark.is_unused(backend)
+    assert creation_mark.unused_since_ns(backend) is None
 
-    create_repository(str(tmp_path))
-    assert creation_mark.is_unused(backend)
+    creation_mark.create(backend, now_ns=7)
+    assert creation_mark.unused_since_ns(backend) == 7
 
     backend.write("wal/any", b"")
     creation_mark.use(backend)
-    create_repository(str(tmp_path))
-    assert not creation_mark.is_unused(backend)
+    creation_mark.create(backend, now_ns=8)
+    assert creation_mark.unused_since_ns(backend) is None
 
     backend.remove("wal/any")
-    assert not creation_mark.is_unused(backend)
-    create_repository(str(tmp_path))
-    assert creation_mark.is_unused(backend)
+    assert creation_mark.unused_since_ns(backend) is None
+    creation_mark.create(backend, now_ns=9)
+    assert creation_mark.unused_since_ns(backend) == 9
 
 
 def test_a_wiped_repository_is_lost_although_its_mark_has_survived(tmp_path):
@@ -61,10 +61,13 @@ def test_a_wiped_repository_is_lost_although_its_mark_has_survived(tmp_path):
     assert contents_of(env, location, "") is Contents.NOTHING
 
 
-def test_an_empty_repository_that_an_earlier_release_has_created_is_new(tmp_path):
+def test_an_empty_repository_that_an_earlier_release_has_created_is_new_until_it_is_used(tmp_path):
+    env, location = file_env(), str(tmp_path)
     (tmp_path / "neumann-repository").write_text("This is a repository of neumann's backups.\n")
+    assert contents_of(env, location, "") is Contents.NOTHING
 
-    assert contents_of(file_env(), str(tmp_path), "") is Contents.NOTHING
+    creation_mark.use(backends_of(env).backend(location))
+    assert contents_of(env, location, "") is Contents.NO_REPOSITORY
 
 
 def test_a_system_file_in_the_log_directory_does_not_make_a_new_repository_used(tmp_path):

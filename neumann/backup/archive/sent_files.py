@@ -45,6 +45,10 @@ class SentFiles:
             kept = [earlier for earlier in noted if earlier == names.history_name(timeline)]
             self._write_lines([_digest(destination), *kept, name])
 
+    def is_about_another(self, destination: str) -> bool:
+        """Return whether there is a readable note, and it is about another destination."""
+        return bool(self._read_lines()) and not self.read(destination)
+
     def is_unreadable(self) -> bool:
         """Return whether a note exists, but cannot be read."""
         return not self._read_lines() and self._disk.exists(self._path)

@@ -127,7 +127,7 @@ class DeadEnd:
     def __init__(self, seed: int) -> None:
         self.world = World(f"advice/{seed}", configure=_configure)
         self.world.network.sniffers.clear()  # These checkers do not expect such disasters.
-        Backends(self.world.shared).create_repository(SHARED_ROOT)
+        Backends(self.world.shared).create_repository(SHARED_ROOT, now_ns=0)
         self.random = self.world.random("advice")
         self.machines = {machine.name: machine for machine in self.world.machines}
 

@@ -53,7 +53,7 @@ class Site:
         """Return a site with empty repositories. An encrypted one keeps its key in `tmp_path`."""
         key_file = new_key_file(tmp_path) if kind.startswith("encrypted") else ""
         site = cls(SimDisk(), kind, key_file)
-        site.env().backends.create_repository(site.location)
+        site.env().backends.create_repository(site.location, now_ns=0)
         site.disk.make_dirs("/copy")
         return site
 

@@ -115,8 +115,8 @@ def test_a_cluster_continues_in_a_lost_repository_once_that_is_created_again():
         assert not world.storage.objects
 
         backend = MemoryBackend(storage=world.storage)
-        creation_mark.create(backend)
+        creation_mark.create(backend, world.clock.wall_ns())
         await until(lambda: any(key.endswith(names.MANIFEST) for key in world.storage.objects))
-        assert not creation_mark.is_unused(backend)
+        assert creation_mark.is_used(backend)
 
     simulate(script, PEERS)
