@@ -4,7 +4,8 @@ Checks (`verify.py`) and copies (`copy.py`) ask `Excuses`. Its answers never app
 `latest` needs, which the callers rule out.
 
 The record `log/given-up` has the ranges that `backup-delete --lost-log` has accepted. No restore and no
-restorable window reads it. If it is lost, checks fail again and print that command.
+restorable window reads it. If it is lost, checks fail again and print that command. A full check removes the
+log that was repaired from it, so that a second loss of that log fails again.
 """
 
 from __future__ import annotations
@@ -64,6 +65,14 @@ class LostRange(NamedTuple):
             and self.last_index <= other.last_index
             for other in others
         )
+
+    def overlap(self, other: LostRange) -> LostRange | None:
+        """Return the entries that both ranges have, or None if there are none."""
+        first_index = max(self.first_index, other.first_index)
+        last_index = min(self.last_index, other.last_index)
+        if self.timeline != other.timeline or first_index > last_index:
+            return None
+        return LostRange(self.timeline, first_index, last_index)
 
 
 def outermost(ranges: Iterable[LostRange]) -> list[LostRange]:
@@ -133,7 +142,33 @@ def record_given_up(repository: RepositoryFiles, ranges: Collection[LostRange]) 
         return
     before = read_given_up(repository)
     if (after := outermost([*before, *ranges])) != before:
-        repository.write_record(LOG, GIVEN_UP, {"ranges": list(map(str, after))})
+        _write(repository, after)
+
+
+def forget_repaired(repository: RepositoryFiles, still_lost: Collection[LostRange]) -> None:
+    """Reduce the record to the log that a check of every byte has found lost."""
+    before = read_given_up(repository)
+    overlaps = (given_up.overlap(lost) for given_up in before for lost in still_lost)
+    if (after := outermost(filter(None, overlaps))) != before:
+        _write(repository, after)
+
+
+def inherit_given_up(source: RepositoryFiles, target: RepositoryFiles, target_log: Catalog) -> None:
+    """Give up at a copy what its source has given up, except the log that the copy still has."""
+    record_given_up(target, [lost for lost in read_given_up(source) if not _has_all(target_log, lost)])
+
+
+def _has_all(catalog: Catalog, entries: LostRange) -> bool:
+    """Return whether the log has each of these entries, according to its frame headers."""
+    next_index = entries.first_index
+    for segment in catalog.walk(entries.timeline, entries.first_index, entries.last_index):
+        if segment.first_index <= next_index:
+            next_index = max(next_index, catalog.scan(segment, bodies=False).last.index + 1)
+    return next_index > entries.last_index
+
+
+def _write(repository: RepositoryFiles, ranges: Iterable[LostRange]) -> None:
+    repository.write_record(LOG, GIVEN_UP, {"ranges": list(map(str, ranges))})
 
 
 # --- the decision --------------------------------------------------------------------------------

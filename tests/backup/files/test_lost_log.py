@@ -89,6 +89,49 @@ def test_a_new_loss_beside_the_accepted_one_fails_again(months):
         assert not verify(months.repository(), FULL).ok
 
 
+@pytest.mark.parametrize("fault", ["gap", "corrupt entry"])
+def test_log_that_is_repaired_and_lost_again_fails_again(months, fault):
+    """Bug: the range stayed excused for good."""
+    segment = segment_with(months, b"k3")
+    intact = segment.read_bytes()
+    FAULTS[fault](months)
+    give_up(months)
+    segment.write_bytes(intact)
+    assert verify(months.repository(), FULL).ok
+
+    FAULTS[fault](months)
+
+    assert not verify(months.repository(), FULL).ok
+
+
+def test_an_accepted_gap_stays_accepted_while_its_neighbour_is_lost(months):
+    FAULTS["gap"](months)
+    [lost] = verify(months.repository(), FULL).lost_log
+    give_up(months)
+    neighbour = max(path for path in log_of(months, 1) if first_index(path) < lost.first_index)
+    intact = neighbour.read_bytes()
+    neighbour.unlink()
+    for _ in range(2):
+        assert not verify(months.repository(), FULL).ok
+
+    neighbour.write_bytes(intact)
+
+    assert verify(months.repository(), FULL).ok
+
+
+def test_a_copy_that_still_has_the_log_does_not_give_it_up(months, tmp_path):
+    """Bug: it inherited the acceptance, so the loss of the last copy of that log failed no check."""
+    name = segment_with(months, b"k3").name
+    assert copy_to(months, tmp_path / "copy").ok
+    FAULTS["gap"](months)
+    give_up(months)
+    assert copy_to(months, tmp_path / "copy").ok
+
+    (tmp_path / "copy" / "wal" / name).unlink()
+
+    assert not verify(months.repository(tmp_path / "copy"), FULL).ok
+
+
 def test_log_that_is_not_lost_cannot_be_given_up(months):
     FAULTS["gap"](months)
     repository = months.repository()
