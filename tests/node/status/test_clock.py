@@ -7,6 +7,7 @@ import asyncio
 
 import pytest
 
+from tests.campaigns.advice.steps import parse_remedy
 from tests.campaigns.protection.world import DAY_S
 from tests.node.protection.simulated import simulated
 
@@ -29,3 +30,20 @@ async def test_a_corrected_clock_degrades_the_cluster_until_it_has_caught_up(clu
 
     cluster.suspend(days=1)
     await cluster.until_safe()
+
+
+@simulated
+async def test_the_remedy_for_a_cluster_sets_the_other_nodes_aside(cluster):
+    """Bug: it had no step for them, so they continued the old cluster, and took over the new repository."""
+    clock = cluster.world.clock
+    clock.skew_ns += DAY_S * 10**9
+    await cluster.start(nodes=3)
+
+    clock.skew_ns -= DAY_S * 10**9
+    await asyncio.sleep(60)
+    status = await cluster.request_status()
+
+    steps = parse_remedy(status.remedy, here="", holds=lambda _: True)
+    commands = [(step.words.split()[0], step.nodes) for step in steps if step.action == "type"]
+    leader = cluster.world.leader().config.node.id
+    assert commands == [("restore", (leader,)), ("rejoin", tuple(sorted({"n1", "n2", "n3"} - {leader})))]

@@ -249,6 +249,7 @@ async def test_archive_trouble_is_judged_by_what_the_archive_lacks(tmp_path: Pat
 
         assert "times in a row" in status["reason"]
         assert ".history: exit" in status["reason"]
+        assert "neumann-admin backup --init --repo REPO" in status["remedy"]  # The archive may be lost.
         archive = status["archive"]
         assert archive["failures_in_a_row"] >= 3
         assert archive["failures"]["exit"] >= 3
