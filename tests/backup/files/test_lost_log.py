@@ -175,6 +175,17 @@ def test_log_that_latest_needs_is_given_up_only_after_a_backup(months):
     assert verify(repository, FULL).ok
 
 
+def test_the_loss_of_log_that_latest_needs_prints_the_backup(months, monkeypatch):
+    """Bug: the only command was to archive the segment again, although no node may have it."""
+    months.cluster.put("later", 1)
+    months.cluster.seal()
+    segment_with(months, b"after").unlink()
+
+    failed = run_admin(["verify", "--repo", months.path], {}, monkeypatch)
+
+    assert f"neumann-admin backup --repo {months.path}" in failed.err
+
+
 def test_an_accepted_gap_fails_once_latest_needs_it(months, tmp_path):
     FAULTS["gap"](months)
     give_up(months)
