@@ -61,7 +61,7 @@ def run_incident(root: Path, name: str, check: Callable[[Site, Incident], Report
     """Run an incident on a new cluster, print the findings of each state, and return their number."""
     incident = INCIDENTS[name]
     count = 0
-    with Site(root / name, incident.archiving, keeps_leader=incident.needs_one_leader) as site:
+    with Site(root / name, incident.archiving) as site:
         site.form()
         for summary, findings in check(site, incident):
             print(f"{name}, {summary}", *findings, sep="\n  WRONG: ", flush=True)

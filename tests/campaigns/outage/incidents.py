@@ -416,14 +416,6 @@ class Incident(NamedTuple):
     remedy: Callable[[Site], str]
     archiving: Archiving
 
-    @property
-    def needs_one_leader(self) -> bool:
-        """Whether elections must be avoided.
-
-        A new leader reports a closed gap again until it has checked the repository.
-        """
-        return self.states in (archive_gap, failed_backup)
-
     def from_start_to_end(self, site: Site) -> Iterator[State]:
         """Yield the healthy state, then the incident's states, and then the state after its remedy."""
         usual_alerts = "NoArchive" if self.archiving == "off" else ""

@@ -18,7 +18,7 @@ from typing import Literal
 import neumann
 from neumann.cli import admin
 from tests.campaigns.outage.forks import Result, Task, run_all
-from tests.support.cluster import ONE_LEADER, Cluster, Member, Sections
+from tests.support.cluster import Cluster, Member, Sections
 from tests.support.polling import wait_until
 from tests.support.repositories import created
 
@@ -29,7 +29,7 @@ STOPPED = "stopped"  # a machine whose node never runs, so that its commands see
 
 
 class Site(Cluster):
-    """The machines and the repository. With `keeps_leader`, a short stall causes no election.
+    """The machines and the repository.
 
     Attributes:
         mark: The value of the row t/mark that a read of `latest` must return.
@@ -38,7 +38,7 @@ class Site(Cluster):
         get_routes: The paths of all GET routes, from the OpenAPI document.
     """
 
-    def __init__(self, root: Path, archiving: Archiving, *, keeps_leader: bool = False) -> None:
+    def __init__(self, root: Path, archiving: Archiving) -> None:
         super().__init__(root, (*VOTERS, "spare", STOPPED), is_closed=False)
         self.archiving = archiving
         self.repo = root / "repo"
@@ -47,7 +47,6 @@ class Site(Cluster):
         self.voters: Sequence[str] = VOTERS
         self.mark = ""
         self.get_routes: list[str] = []
-        self._raft = ONE_LEADER["raft"] if keeps_leader else {"election_timeout_ms": 1000}
         self._placeholders: dict[str, object] = {
             "repo": self.repo,
             "first_member": f"n1={self['n1'].address}",
@@ -72,7 +71,7 @@ class Site(Cluster):
             "off": {},
         }
         sections = {
-            "raft": self._raft,
+            "raft": {"election_timeout_ms": 1000},
             "store": {"disk_free_bytes_min": "1 MiB"},
             **archive_settings[self.archiving],
         }
