@@ -11,5 +11,5 @@ remedies are run in order, all at once, or much too late. `scripts/campaign advi
     stray.py        simulated and real: a `rejoin` beside a node that has started without `peers`
     fenced.py       simulated and real: a restore without `rejoin` on the other nodes
     rules.py        what no remedy may say
-    lone/           a store without peers, and its repository; `scripts/campaign incidents` runs these
+    lone/           a store and its repository, mostly without peers; `scripts/campaign incidents` runs these
 """

@@ -1,4 +1,4 @@
-"""The dead ends of a protected store without peers, and of its repository, with real processes.
+"""The dead ends of a store and its repository, with real processes. Most of the stores have no peers.
 
 stores.py       the kinds of store, and their files
 incidents.py    what happens to them, and which rows each side of the choice must end with

@@ -1,7 +1,7 @@
-"""The command line of `scripts/campaign incidents`, which follows the printed commands of a lone store.
+"""The command line of `scripts/campaign incidents`, which follows the printed commands out of incidents.
 
-scripts/campaign incidents                                     # each incident, on one kind of store
-scripts/campaign incidents --kind all --incident old_image     # one incident, on each kind
+scripts/campaign incidents                                     # each incident, on a sample of its kinds
+scripts/campaign incidents --kind all --incident old_image     # one incident, on each of its kinds
 """
 
 from __future__ import annotations
@@ -12,18 +12,17 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.campaigns.advice.lone.incidents import INCIDENTS
+from tests.campaigns.advice.lone.incidents import INCIDENTS, KINDS_OF, sample_of_kinds
 from tests.campaigns.advice.lone.stores import KINDS
 from tests.campaigns.advice.lone.walk import explore
 from tests.support.environment import isolate
 
 
 def _kinds_for(incident: str, kind: str | None, seed: int) -> list[str]:
-    """Return the kinds of store for an incident. Without a choice, consecutive seeds cover them all."""
-    kinds = list(KINDS)
+    """Return the kinds of store for an incident. A kind to which it does not happen is left out."""
     if kind is None:
-        return [kinds[(list(INCIDENTS).index(incident) + seed) % len(kinds)]]
-    return kinds if kind == "all" else [kind]
+        return sample_of_kinds(incident, seed)
+    return [one for one in KINDS_OF[incident] if kind in (one, "all")]
 
 
 def main() -> int:

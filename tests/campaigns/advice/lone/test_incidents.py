@@ -3,19 +3,19 @@
 Bug: half of such incidents did not end by pasting what was printed.
 """
 
-from itertools import cycle
 from pathlib import Path
 
 import pytest
 
-from tests.campaigns.advice.lone.incidents import INCIDENTS
-from tests.campaigns.advice.lone.stores import KINDS
+from tests.campaigns.advice.lone.incidents import INCIDENTS, sample_of_kinds
 from tests.campaigns.advice.lone.walk import commands_in, explore
 
 
 @pytest.mark.release("campaigns")
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(("incident", "kind"), list(zip(INCIDENTS, cycle(KINDS), strict=False)))
+@pytest.mark.parametrize(
+    ("incident", "kind"), [(incident, kind) for incident in INCIDENTS for kind in sample_of_kinds(incident)]
+)
 def test_the_printed_commands_end_the_incident(incident: str, kind: str, tmp_path: Path) -> None:
     result = explore(kind, incident, tmp_path)
 

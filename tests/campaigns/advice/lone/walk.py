@@ -4,20 +4,25 @@ A *complaint* is the refusal of a start, a status that is not SAFE, or the outpu
 has failed. A *walk* pastes one command of each complaint, until there is none. The operator does not read the
 words around the commands, so any printed command must lead to the end. Each further walk starts again from
 the saved incident, and takes another command at one of the choices.
+
+Beyond pasting, the operator fills in its own paths, and gives the store a new repository when told to.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import shlex
 import time
 from collections import Counter
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from tests.campaigns.advice.lone.incidents import DIVERGED, HARMLESS, INCIDENTS
-from tests.campaigns.advice.lone.stores import KINDS, TABLE, LoneStore, keys_of, replace_tree
-from tests.support.cluster import BIN, run
+from tests.campaigns.advice.lone.stores import KINDS, NEW_REPOSITORY, TABLE, LoneStore, keys_of, replace_tree
+from tests.support.cluster import BIN, CommandResult, run
 
 COMMANDS_MAX = 6
 """A walk that needs more commands goes round in circles."""
@@ -29,7 +34,7 @@ PATIENCE_S = 60.0
 """How long the operator waits for a status that offers no command."""
 
 _COMMAND = re.compile(r"neumann-admin [a-z][^;\n]*")
-_PLACEHOLDER = re.compile(r" (?:[A-Z]{2,}[A-Z_]*|N)(?:[ /]|$)")
+_PLACEHOLDER = re.compile(r"(?<= )(?:[A-Z]{2,}[A-Z_]*|N)(?=[ /]|$)")
 _ONLY_LOOKING = {"status", "diff", "wal-list", "backup-list", "archive-check", "verify", "backup-verify"}
 _NEEDS_MORE = {"reload", "rejoin"}
 """These follow an edit of the configuration, or are for other nodes."""
@@ -37,6 +42,8 @@ _ON_A_STOPPED_STORE = {"restore", "init-cluster", "aside-return", "timeline-reti
 _CHANGE_PROTECT = "edit protect"
 """The one step that is no command. It is offered by the words that `_NEW_REPOSITORY` matches."""
 _NEW_REPOSITORY = re.compile(r"protect (?:to|at) a new repository")
+_OWN_REPOSITORY = "a repository of its own"
+"""With these words, a restore tells the operator to change the settings before the next start."""
 _NEW_ROW = "z"
 
 
@@ -52,14 +59,26 @@ class DeadEndError(Exception):
     """The printed commands do not lead on."""
 
 
-def commands_in(complaint: str) -> list[str]:
-    """Return the commands that can be pasted as they are, and that change something."""
-    printed = dict.fromkeys(command.strip() for command in _COMMAND.findall(complaint))
+def commands_in(complaint: str, paths: Mapping[str, Path] | None = None) -> list[str]:
+    """Return the commands that change something, and have no placeholder but those for these `paths`."""
+    words = {name: shlex.quote(str(path)) for name, path in (paths or {}).items()}
     return [
-        command
-        for command in printed
-        if _name_of(command) not in _ONLY_LOOKING | _NEEDS_MORE and not _PLACEHOLDER.search(command)
+        _PLACEHOLDER.sub(lambda match: words[match[0]], command)
+        for command in _printed(complaint)
+        if _is_step(command) and words.keys() >= set(_PLACEHOLDER.findall(command))
     ]
+
+
+def _printed(text: str) -> list[str]:
+    return list(dict.fromkeys(command.strip() for command in _COMMAND.findall(text)))
+
+
+def _is_step(command: str) -> bool:
+    return _name_of(command) not in _ONLY_LOOKING | _NEEDS_MORE or "--begin" in command.split()
+
+
+def _shell(command: str) -> CommandResult:
+    return run(["bash", "-c", command], {"PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}"})
 
 
 def _name_of(command: str) -> str:
@@ -68,16 +87,16 @@ def _name_of(command: str) -> str:
 
 def explore(kind: str, incident: str, directory: Path) -> Result:
     """Cause an incident of one kind of store in an empty directory, and take all its walks."""
-    store = KINDS[kind](directory / "site")
-    saved = directory / "saved"
-    try:
+    with contextlib.closing(KINDS[kind](directory / "site")) as store:
         store.install()
         store.run("a", backs_up=True)
         expected = INCIDENTS[incident](store)
-    finally:
         store.stop()
-    replace_tree(store.root, saved)
+        replace_tree(store.root, directory / "saved")
+        return _take_all_walks(store, incident, directory / "saved", expected)
 
+
+def _take_all_walks(store: LoneStore, incident: str, saved: Path, expected: set[str]) -> Result:
     story: list[str] = []
     faults, reached = [], []
     pending: list[tuple[int, ...]] = [()]
@@ -127,8 +146,9 @@ class _Walk:
             self._story.append(complaint)
             if self._pasted.total() == COMMANDS_MAX:
                 raise DeadEndError(f"{COMMANDS_MAX} commands have not ended this: {complaint}")
-            complaint = self._paste(self._choose(complaint)) or self._complaint()
+            complaint = self._paste(self._choose(complaint), complaint) or self._complaint()
 
+        self._require_encryption()
         rows = keys_of(self._store.db)
         self._story.append(f"SAFE with the rows {rows!r}")
         self._require_protection(rows)
@@ -136,7 +156,7 @@ class _Walk:
 
     def _offers(self, complaint: str) -> list[str]:
         """Return the steps that a complaint offers. One that has not helped before is not repeated."""
-        steps = commands_in(complaint)
+        steps = commands_in(complaint, self._store.placeholders())
         if self._incident in DIVERGED and _NEW_REPOSITORY.search(complaint):
             steps.append(_CHANGE_PROTECT)
         return [step for step in steps if not self._pasted[step]]
@@ -156,24 +176,47 @@ class _Walk:
         self._taken += (position,)
         return commands[position]
 
-    def _paste(self, command: str) -> str:
-        """Run a command in a shell. If it fails, and prints a further command, return its output."""
+    def _paste(self, command: str, complaint: str) -> str:
+        """Run a command of this complaint. If it fails, and prints a further command, return its output."""
+        store = self._store
         self._pasted[command] += 1
         self._story.append(f"$ {command}")
         if command == _CHANGE_PROTECT:
-            self._store.stop()
-            self._store.set_repository("new repository")
+            self._change_repository()
             return ""
 
+        if NEW_REPOSITORY in command and store.repo.name != NEW_REPOSITORY:
+            self._change_repository()
+            store.start()
         if _name_of(command) in _ON_A_STOPPED_STORE:
-            self._store.stop()
-        ended = run(["bash", "-c", command], {"PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}"})
-        refusal = ended.out + ended.err if ended.code else ""
-        if refusal and not commands_in(refusal):
-            # This side is impossible, as a restore is without backups. The complaint must offer another.
-            self._story.append(refusal)
+            store.stop()
+        ended = _shell(command)
+        output = ended.out + ended.err
+        if not ended.code:
+            if _name_of(command) == "restore":
+                self._finish_restore(command, f"{complaint}\n{output}")
             return ""
-        return refusal
+
+        if not commands_in(output, store.placeholders()):
+            # This side is impossible, as a restore is without backups. The complaint must offer another.
+            self._story.append(output)
+            return ""
+        return output
+
+    def _change_repository(self) -> None:
+        self._store.stop()
+        self._store.set_repository(NEW_REPOSITORY)
+
+    def _finish_restore(self, restore: str, instructions: str) -> None:
+        """Follow the instructions that apply between a restore and the next start."""
+        if _OWN_REPOSITORY in instructions:
+            self._change_repository()
+
+        rejoins = [command for command in _printed(instructions) if _name_of(command) == "rejoin"]
+        for command in self._store.on_other_nodes(rejoins[0], restore) if rejoins else ():
+            self._story.append(f"$ {command}")
+            if (ended := _shell(f"{command} --yes")).code:
+                raise DeadEndError(f"a printed step is refused: {ended.err}")
 
     def _complaint(self) -> str:
         """Start the store, and return the first complaint of its start, its status and its checks, or ""."""
@@ -199,14 +242,21 @@ class _Walk:
         A check records what it has found, which lets the leader repair it.
         """
         for check in ("verify", "drill"):
-            if not run([BIN / "neumann-admin", check, *self._store.options]).code:
+            if not run([BIN / "neumann-admin", check, *self._store.check_options()]).code:
                 continue
             time.sleep(LASTING_S)
             if trouble := self._lasting_trouble():
                 return trouble
-            if (ended := run([BIN / "neumann-admin", check, *self._store.options])).code:
+            if (ended := run([BIN / "neumann-admin", check, *self._store.check_options()])).code:
                 return ended.out + ended.err
         return ""
+
+    def _require_encryption(self) -> None:
+        """Raise DeadEndError if a remedy has put log or a backup beside the encrypted files."""
+        store = self._store
+        clear_text = [*store.repo.glob("wal/*.wal"), *store.repo.glob("snapshots/*/*.table")]
+        if store.key_file and clear_text:
+            raise DeadEndError(f"{clear_text[0]} is not encrypted")
 
     def _require_protection(self, rows: str) -> None:
         """Raise DeadEndError unless a further write reaches `latest`, and the store then starts again."""
