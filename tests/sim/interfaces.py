@@ -311,7 +311,7 @@ class Mounts(Backends):
 
 
 class SimCommands:
-    """The simulated `run_command`: knows cp, cmp, sync, wal-push, test, true and false, joined by &&.
+    """The simulated `run_command`: knows cp, cmp, tr, sync, wal-push, test, true and false, joined by &&.
 
     Paths below `shared_root` are on the shared disk, like a mounted archive; all others are on the node's.
     """
@@ -345,8 +345,8 @@ class SimCommands:
 
     async def _run(self, command: str, directory: str, timeout_s: float) -> CommandEnd:
         # A lone `test` starts no program, so it takes no time, and leaves the schedule of a seed as it is.
-        # The time of a `sync` counts as part of the copy before it.
-        if "&&" in command or not command.startswith(("test ", "LC_ALL=C sync ")):
+        # The time of a `sync`, and of the `tr` that precedes it, counts as part of the copy before them.
+        if "&&" in command or not command.startswith(("test ", "LC_ALL=C ")):
             delay_s = self._pace.job_s(self._random)
             if delay_s > timeout_s:
                 await asyncio.sleep(timeout_s)
@@ -385,6 +385,8 @@ class SimCommands:
                 return _copy(locate(source), locate(target))
             case ["cmp", "-s", first, second]:
                 return int(read_file(*locate(first)) != read_file(*locate(second))), ""
+            case ["LC_ALL=C", "tr", "-d", _binary_bytes, "<", name, "|", "cmp", "-s", "-", _same_name]:
+                return int(b"\0" in read_file(*locate(name))), ""
             case ["LC_ALL=C", "sync", name, _its_directory]:
                 return _sync(*locate(name))
             case ["neumann-admin", "wal-push", path, target]:
