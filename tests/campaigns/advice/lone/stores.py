@@ -18,7 +18,7 @@ from typing import Any
 import neumann
 import neumann.sync
 from neumann.errors import NeumannError
-from neumann.remedy import UNKNOWN_CONFIG, repository_options
+from neumann.remedy import repository_options
 from tests.support import bucket
 from tests.support.apps import is_running, node_pid
 from tests.support.cluster import BIN, Cluster, StartFailed, must
@@ -275,7 +275,7 @@ class ThreeServers(Server):
 
     def on_other_nodes(self, command: str, restore: str) -> list[str]:
         configs = (shlex.quote(str(member.config)) for member in self._cluster.members)
-        return [command.replace(UNKNOWN_CONFIG, config) for config in configs if config not in restore]
+        return [command.replace("CONFIG", config) for config in configs if config not in restore]
 
 
 class ArchivingServer(Server):
