@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass
 from datetime import date
+from decimal import Decimal
 from typing import Any
 
 import pydantic
@@ -252,6 +253,24 @@ def test_a_model_that_loses_nothing_is_accepted_inside_an_untyped_field():
     assert round_trip(Event(payload=Team(users=[User()]))).payload == stored
     # Outside a BaseModel, pydantic's dataclass is stored as a standard one.
     assert round_trip(PlainEvent(Login("secret"))).payload == {"token": "secret"}
+
+
+class Article(pydantic.BaseModel):
+    title: str
+    slug: str = pydantic.Field(default_factory=lambda data: data["title"].lower(), exclude=True)
+    fee: Decimal = pydantic.Field("1.50", validate_default=True, exclude=True)
+    length: int = pydantic.Field(0, exclude=True)
+
+    def model_post_init(self, context):
+        self.length = len(self.title)
+
+
+def test_an_excluded_field_that_its_model_computes_is_accepted_inside_an_untyped_field():
+    """Bug: it was refused, although the application had never set it."""
+    assert round_trip(Event(payload=Article(title="News"))).payload == {"title": "News"}
+
+    with pytest.raises(ModelMismatch, match="slug has exclude=True"):
+        round_trip(Event(payload=Article(title="News", slug="other")))
 
 
 def test_an_update_does_not_erase_the_stored_value_of_an_excluded_field():
