@@ -355,6 +355,12 @@ def test_archive_check_reads_back_what_was_archived(online: Admin, server: Serve
     assert "is not there" in elsewhere.err
     assert online("archive-check", "--wal-dir", tmp_path / "nowhere").code == NotFound.exit_code
 
+    # Bug: for a repository without wal/, it looked in the root directory.
+    (tmp_path / "backups" / "snapshots").mkdir(parents=True)
+    without_log = online("archive-check", "--repo", tmp_path / "backups")
+    assert without_log.code == ArchiveGap.exit_code
+    assert f"{tmp_path}/backups/wal/" in without_log.err
+
 
 def test_archiving_does_not_begin_in_another_clusters_archive(
     online: Admin, server: Server, tmp_path: Path
