@@ -133,7 +133,12 @@ def _lost_end(catalog: Catalog, timeline: Timeline, first_start: int, last_start
 
 def read_given_up(repository: RepositoryFiles) -> list[LostRange]:
     """Return the log that operators have given up. Raises Corrupt if the record is unreadable."""
-    return [LostRange.parse(text) for text in repository.read_unless_corrupt(LOG, GIVEN_UP).get("ranges", ())]
+    return ranges_in(repository.read_unless_corrupt(LOG, GIVEN_UP))
+
+
+def ranges_in(record: Mapping[str, Any]) -> list[LostRange]:
+    """Return the ranges in the body of the record."""
+    return [LostRange.parse(text) for text in record.get("ranges", ())]
 
 
 def record_given_up(repository: RepositoryFiles, ranges: Collection[LostRange]) -> None:
@@ -145,12 +150,25 @@ def record_given_up(repository: RepositoryFiles, ranges: Collection[LostRange]) 
         _write(repository, after)
 
 
-def forget_repaired(repository: RepositoryFiles, still_lost: Collection[LostRange]) -> None:
-    """Reduce the record to the log that a check of every byte has found lost."""
-    before = read_given_up(repository)
+def forget_repaired(
+    repository: RepositoryFiles, before: list[LostRange], still_lost: Collection[LostRange], catalog: Catalog
+) -> None:
+    """Reduce the record to the log that a check of every byte has found lost, or could not read.
+
+    `before` is the record at the start of that check. If it has changed since, it stays as it is, because the
+    check may have read that log before it was lost.
+    """
     overlaps = (given_up.overlap(lost) for given_up in before for lost in still_lost)
-    if (after := outermost(filter(None, overlaps))) != before:
+    unread = (given_up for given_up in before if _is_beside_cold_log(catalog, given_up))
+    after = outermost([*filter(None, overlaps), *unread])
+    if after != before and read_given_up(repository) == before:
         _write(repository, after)
+
+
+def _is_beside_cold_log(catalog: Catalog, entries: LostRange) -> bool:
+    """Return whether cold storage hides these entries, or the end of the segment before them."""
+    keys = catalog.keys(entries.timeline, entries.first_index - 1, entries.last_index)
+    return not set(keys).isdisjoint(catalog.cold())
 
 
 def inherit_given_up(source: RepositoryFiles, target: RepositoryFiles, target_log: Catalog) -> None:

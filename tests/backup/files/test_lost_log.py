@@ -13,6 +13,7 @@ import pytest
 from neumann import Repository
 from neumann.backup import manage
 from neumann.backup.copy import copy
+from neumann.backup.drill import run_drill
 from neumann.backup.lost_log import LostRange, read_given_up
 from neumann.backup.retention import limits
 from neumann.backup.verify import FULL, FULL_DRILL, QUICK, verify
@@ -117,6 +118,39 @@ def test_an_accepted_gap_stays_accepted_while_its_neighbour_is_lost(months):
     neighbour.write_bytes(intact)
 
     assert verify(months.repository(), FULL).ok
+
+
+def test_a_running_check_keeps_what_is_given_up_meanwhile(months, monkeypatch):
+    """Bug: it had read that log before the loss, and so ended the acceptance."""
+
+    def lose_and_give_up(*arguments):
+        monkeypatch.setattr("neumann.backup.verify.run_drill", run_drill)
+        drill = run_drill(*arguments)
+        FAULTS["gap"](months)
+        give_up(months)
+        return drill
+
+    monkeypatch.setattr("neumann.backup.verify.run_drill", lose_and_give_up)
+    verify(months.repository(), FULL_DRILL)
+
+    assert read_given_up(months.repository())
+    assert passes(months)
+
+
+def test_a_gap_stays_accepted_while_the_log_before_it_is_in_cold_storage(months):
+    """Bug: a check cannot see that gap, and took it for repaired. After a thaw, checks failed again."""
+    storage, repository = in_memory(months)
+    name = segment_with(months, b"k3").name
+    segments = sorted(key for key in storage.objects if key.endswith(".wal"))
+    lost = next(key for key in segments if key.endswith(name))
+    del storage.objects[lost]
+    manage.give_up_log(repository, verify(repository, FULL).lost_log)
+
+    storage.cold.update(segments[: segments.index(lost)])
+    assert verify(repository, FULL).ok
+    storage.cold.clear()
+
+    assert verify(repository, FULL).ok
 
 
 def test_a_copy_that_still_has_the_log_does_not_give_it_up(months, tmp_path):
