@@ -44,6 +44,9 @@ async def test_the_remedy_for_a_cluster_sets_the_other_nodes_aside(cluster):
     status = await cluster.request_status()
 
     steps = parse_remedy(status.remedy, here="", holds=lambda _: True)
-    commands = [(step.words.split()[0], step.nodes) for step in steps if step.action == "type"]
-    leader = cluster.world.leader().config.node.id
-    assert commands == [("restore", (leader,)), ("rejoin", tuple(sorted({"n1", "n2", "n3"} - {leader})))]
+    actions = [(step.words.partition(" ")[0] or step.action, step.nodes) for step in steps]
+    leader = (cluster.world.leader().config.node.id,)
+    others = tuple(sorted({"n1", "n2", "n3"}.difference(leader)))
+
+    # If the leader stopped first, the others could acknowledge writes that its log lacks.
+    assert actions == [("stop", others), ("stop", leader), ("restore", leader), ("rejoin", others)]

@@ -320,7 +320,7 @@ time.time = lambda: time.time_ns() / 1e9
 """
 
 
-@incident_of(*USUAL_KINDS, "cluster")
+@incident_of(*USUAL_KINDS, "cluster", "archiving")
 def clock_was_a_year_ahead(store: LoneStore) -> set[str]:
     # Each Python process that starts meanwhile imports this module.
     (store.root / "clock").mkdir()

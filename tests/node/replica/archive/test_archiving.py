@@ -233,6 +233,18 @@ async def test_segments_are_sealed_while_a_limit_in_bytes_holds(tmp_path: Path) 
     assert 30_000 < backlog < 150_000
 
 
+async def test_the_remedy_for_a_lost_archive_keeps_the_encryption_of_its_command(tmp_path: Path) -> None:
+    """Bug: it had no key, so it stored a backup in clear text."""
+    command = f"false && neumann-admin wal-push %p {archive_in(tmp_path)} --encryption-key-file key"
+    async with one_node(config_of(tmp_path, **settings(tmp_path, command))) as node:
+        await write_rows(node, range(1))
+        async with asyncio.timeout(20):
+            while (status := await node.status())["verdict"] != "DEGRADED":
+                await asyncio.sleep(0.05)
+
+    assert "backup --init --repo REPO --encryption-key-file KEY_FILE" in status["remedy"]
+
+
 async def test_archive_trouble_is_judged_by_what_the_archive_lacks(tmp_path: Path) -> None:
     """tidb#53047: the status said NORMAL although nothing had been archived for hours."""
     fail_flag = tmp_path / "fail"
