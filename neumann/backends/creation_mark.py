@@ -6,10 +6,13 @@ begin again. A *used* one lets no store start empty. So a mark that survives a w
 
 An unused mark records when it was written. That tells a repository that was created again after its loss from
 a mark that was left on a bare mount point, and shows again when the volume is unmounted.
+
+A store needs no access to the mark, which may be root's in a directory that every user can write to.
 """
 
 from __future__ import annotations
 
+import contextlib
 import re
 
 from neumann.backends.base import Backend
@@ -33,8 +36,14 @@ def create(storage: Backend, now_ns: int) -> None:
 
 def unused_since_ns(repository: Backend) -> int | None:
     """Return when the repository was created, or None unless its mark is unused."""
-    unused = _UNUSED_WITH_TIME.fullmatch(_read(repository))
+    unused = _UNUSED_WITH_TIME.fullmatch(_read(repository) or b"")
     return int(unused[1]) if unused else None
+
+
+def may_be_unused(repository: Backend) -> bool:
+    """Return whether the mark is unused, or this user may not read it."""
+    text = _read(repository)
+    return text is None or text.startswith(_UNUSED)
 
 
 def is_used(repository: Backend) -> bool:
@@ -43,15 +52,18 @@ def is_used(repository: Backend) -> bool:
 
 
 def use(repository: Backend) -> None:
-    """Record in the mark, if there is one, that an archive has started."""
+    """Record in the mark, if there is one and this user may replace it, that an archive has started."""
     if _read(repository) not in (b"", _USED):
-        repository.below_encryption.write(CREATED, _USED)
+        with contextlib.suppress(PermissionError):
+            repository.below_encryption.write(CREATED, _USED)
 
 
-def _read(repository: Backend) -> bytes:
-    """Return the text of the mark, which is empty if there is none."""
+def _read(repository: Backend) -> bytes | None:
+    """Return the text of the mark. It is empty if there is no mark, and None if this user may not read it."""
     try:
         mark = repository.below_encryption.read(CREATED)
     except ColdObject:  # It is not new, and `create` can replace it.
         return b""
+    except PermissionError:
+        return None
     return mark.data if mark is not None else b""

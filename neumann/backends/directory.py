@@ -145,6 +145,9 @@ class DirectoryBackend(Backend):
             self._files.rename(temporary, path)
         except FileNotFoundError as error:
             raise concurrent_writer(path) from error
+        except PermissionError:  # as for another user's file in a directory with the sticky bit
+            self._unlink(temporary)
+            raise
         except BaseException:
             self._leftovers.pop(posixpath.dirname(path), None)  # the next write lists it again
             raise

@@ -2,6 +2,8 @@
 
 import os
 import shutil
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -9,6 +11,7 @@ import pytest
 import neumann.sync
 from neumann.errors import RefusedByState, Unavailable
 from tests.support.apps import node_pid
+from tests.support.programs import require
 from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
@@ -101,3 +104,40 @@ def test_a_backup_writes_nothing_into_an_empty_mount_point(key_file):
         neumann.Repository("mnt").create()
 
     assert neumann.Repository("mnt", encryption_key_file=key_file).verify().ok
+
+
+USES_AN_UNREADABLE_MARK = """
+import os, shutil, time
+import neumann, neumann.sync
+
+def open_after_creation():
+    neumann.Repository("repo").create()
+    os.chmod("repo/neumann-repository", 0)
+    return neumann.sync.open("data", protect="repo", restore_if_missing=True)
+
+with open_after_creation() as db:
+    db.put("t", "first", 1)
+
+shutil.rmtree("repo")
+with open_after_creation() as db:
+    while not (problems := [problem for problem in db.status().problems if problem.step == "upload"]):
+        time.sleep(0.05)
+    assert "backup --init" in problems[0].remedy, problems
+    db.backup("repo", init=True)
+    db.put("t", "second", 2)
+"""
+
+
+def test_a_store_needs_no_access_to_the_mark():
+    """Bug: after root's `repo-create` in a world-writable directory, no other user's store started."""
+    command = [sys.executable, "-c", USES_AN_UNREADABLE_MARK]
+    if os.geteuid() == 0:
+        # Without these capabilities, root obeys the mode of a file too.
+        require("setpriv")
+        dropped = "-dac_override,-dac_read_search"
+        command = ["setpriv", f"--bounding-set={dropped}", f"--inh-caps={dropped}", *command]
+
+    subprocess.run(command, check=True, timeout=120)
+
+    shutil.rmtree("data")
+    assert count_rows("repo", restore_if_missing=True) == 2
