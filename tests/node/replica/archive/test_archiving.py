@@ -233,16 +233,27 @@ async def test_segments_are_sealed_while_a_limit_in_bytes_holds(tmp_path: Path) 
     assert 30_000 < backlog < 150_000
 
 
-async def test_the_remedy_for_a_lost_archive_keeps_the_encryption_of_its_command(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("push", "advice"),
+    [
+        (
+            "neumann-admin wal-push %p {} --encryption-key-file key",
+            "backup --init --repo REPO --encryption-key-file KEY_FILE",
+        ),
+        ("archive.sh %p {}", "--encryption-key-file"),
+    ],
+    ids=["the command names the key", "a script may name one"],
+)
+async def test_the_remedy_for_a_lost_archive_keeps_its_encryption(tmp_path, push, advice):
     """Bug: it had no key, so it stored a backup in clear text."""
-    command = f"false && neumann-admin wal-push %p {archive_in(tmp_path)} --encryption-key-file key"
+    command = f"false && {push.format(archive_in(tmp_path))}"
     async with one_node(config_of(tmp_path, **settings(tmp_path, command))) as node:
         await write_rows(node, range(1))
         async with asyncio.timeout(20):
             while (status := await node.status())["verdict"] != "DEGRADED":
                 await asyncio.sleep(0.05)
 
-    assert "backup --init --repo REPO --encryption-key-file KEY_FILE" in status["remedy"]
+    assert advice in status["remedy"]
 
 
 async def test_archive_trouble_is_judged_by_what_the_archive_lacks(tmp_path: Path) -> None:
