@@ -71,6 +71,7 @@ def retire_rehearsal(site: Site) -> str:
 
 
 def take_backup(site: Site) -> str:
+    """Take the backup that ends an open gap."""
     start_nodes(site)
     site.must("n1", "backup")
     site.archive_gap_row(is_open=False)
@@ -81,7 +82,8 @@ def repair_repository(site: Site) -> str:
     """Copy the log back, replace the table files by a new backup, and repeat the drill that has failed."""
     shutil.copytree(site.root / INTACT_LOG, site.repo / "wal", dirs_exist_ok=True)
     site.attempt(STOPPED, "verify")  # It records which files the backup must replace.
-    take_backup(site)
+    start_nodes(site)
+    site.must("n1", "backup")
     site.must(STOPPED, f"drill --textfile {site.textfile}")
     return "n1"
 
