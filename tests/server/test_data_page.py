@@ -102,6 +102,7 @@ def test_back_and_a_reload_keep_the_place(browser, store):
     assert first_column(browser) == ["first"]
 
     # Run a query, begin another, and go to the second page of a table.
+    browser.run("sql.value = ''")  # The tab keeps the draft of an earlier test.
     browser.type("#sql", "SELECT 6 * 7")
     browser.click("#sql-form button")
     browser.wait("rows.innerText.trim() == '42'")
