@@ -92,7 +92,7 @@ def test_a_new_loss_beside_the_accepted_one_fails_again(months):
 
 @pytest.mark.parametrize("fault", ["gap", "corrupt entry"])
 def test_log_that_is_repaired_and_lost_again_fails_again(months, fault):
-    """Bug: the range stayed excused for good."""
+    """Bug: the acceptance never ended, so the second loss failed no check."""
     segment = segment_with(months, b"k3")
     intact = segment.read_bytes()
     FAULTS[fault](months)
@@ -123,6 +123,7 @@ def test_an_accepted_gap_stays_accepted_while_its_neighbour_is_lost(months):
 def test_a_running_check_keeps_what_is_given_up_meanwhile(months, monkeypatch):
     """Bug: it had read that log before the loss, and so ended the acceptance."""
 
+    # The real drill still runs. It marks a moment after the check has read the log, and before it records.
     def lose_and_give_up(*arguments):
         monkeypatch.setattr("neumann.backup.verify.run_drill", run_drill)
         drill = run_drill(*arguments)
