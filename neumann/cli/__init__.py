@@ -22,7 +22,8 @@ The commands, which parse and print, and leave most logic to the library:
     changes/             history, diff and revert
     backups/             snapshots and backup repositories
     archive.py           wal-list, wal-verify and wal-search
-    archiving.py         archive-flush, archive-check and archive-stop
+    archiving.py         archive-flush and archive-stop
+    archive_check.py     archive-check
     push.py              wal-push
     receive.py           wal-receive
     restore.py           restoring a backup or a point in time

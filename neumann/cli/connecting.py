@@ -1,19 +1,22 @@
 """The client for commands that write through the Python API instead of HTTP."""
 
+from __future__ import annotations
+
 import os
 import ssl
+from typing import TYPE_CHECKING
 
 import click
 
 from neumann.cli import settings
 from neumann.cli.call import TOKEN_VARIABLE, Call
-from neumann.client import Client, arguments
 from neumann.env import local
-from neumann.env.tls import Credentials
 from neumann.errors import BadInput, RefusedByState
 from neumann.format.names import Paths
-from neumann.format.status import StatusView
-from neumann.sync.store import Store
+
+if TYPE_CHECKING:
+    from neumann.format.status import StatusView
+    from neumann.sync.store import Store
 
 connect_option = click.option(
     "--connect", "addresses", metavar="H:P,...", help="Client ports. Default: those of the members."
@@ -22,6 +25,11 @@ connect_option = click.option(
 
 def connect(call: Call, addresses: str | None = None) -> Store:
     """Return a client of the node's cluster. Unlike HTTP, it follows the leader and applies writes once."""
+    # `jobs` needs the client only to change a job, and it takes longer to import than a request over HTTP.
+    from neumann.client import Client, arguments
+    from neumann.env.tls import Credentials
+    from neumann.sync.store import Store
+
     writer = click.get_current_context().command.name
     if call.is_local:
         assert call.node_dir is not None

@@ -2,6 +2,7 @@
 
 from typing import NamedTuple, TypedDict
 
+from neumann.errors import BadInput
 from neumann.format.tuple_keys import key, split_key
 
 DUE = "neumann_jobs_due"  # Waiting jobs, and the timers of running ones.
@@ -40,6 +41,16 @@ class DueKey(NamedTuple):
     def parse(cls, row_key: str) -> DueKey:
         queue, time_ns, job_id, *_ = split_key(row_key)
         return cls(queue, time_ns, job_id)
+
+
+def check_queue_name(name: str) -> None:
+    """Raise BadInput unless a queue may have this name."""
+    try:
+        size = len(name.encode())
+    except UnicodeEncodeError:
+        raise BadInput("the name of a queue must be valid Unicode") from None
+    if not 0 < size <= 255:
+        raise BadInput("the name of a queue must have 1 to 255 bytes")
 
 
 def timer_key(queue: str, time_ns: int, job_id: str) -> str:

@@ -7,13 +7,8 @@ from typing import TYPE_CHECKING, cast
 
 import click
 
-from neumann.backup.archive import sources
-from neumann.backup.files.repository import without_deleted
 from neumann.cli import output
 from neumann.cli.call import Call, subcommand
-from neumann.cli.locations import checked_location, open_backends
-from neumann.storage.snapshot import listing
-from neumann.storage.snapshot.publish import list_published
 
 if TYPE_CHECKING:
     from neumann.format.admin_replies import (
@@ -49,11 +44,22 @@ def snapshot_list(call: Call, directory: str | None) -> None:
         call.require_one_node()
         snapshots = cast("SnapshotListReply", call.node.get("/admin/snapshots").body)["snapshots"]
     else:
-        with open_backends() as files:
-            path = sources.directory(files, checked_location(directory), "--dir")
-            published = without_deleted(files, path, list_published(files, path))
-            snapshots = [listing.summary(copy) for copy in published]
+        snapshots = _copies_at(directory)
     call.show({"snapshots": snapshots}, lambda: _list_text(snapshots))
+
+
+def _copies_at(location: str) -> list[ListedSnapshotJson]:
+    # These take longer to import than a request to a node.
+    from neumann.backup.archive import sources
+    from neumann.backup.files.repository import without_deleted
+    from neumann.cli.locations import checked_location, open_backends
+    from neumann.storage.snapshot import listing
+    from neumann.storage.snapshot.publish import list_published
+
+    with open_backends() as files:
+        path = sources.directory(files, checked_location(location), "--dir")
+        published = without_deleted(files, path, list_published(files, path))
+        return [listing.summary(copy) for copy in published]
 
 
 def _list_text(snapshots: Sequence[ListedSnapshotJson]) -> str:

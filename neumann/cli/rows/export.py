@@ -13,7 +13,6 @@ import click
 
 from neumann.cli import output, settings
 from neumann.cli.call import Call, subcommand
-from neumann.cli.offline import open_state
 from neumann.cli.options import ArchiveOptions, TargetOptions, archive_options, target_options
 from neumann.cli.row_keys import prefix_option
 from neumann.cli.rows.node_rows import NodeRows
@@ -135,4 +134,7 @@ def _open_source(
     reads_files = reads_directory or snapshot is not None or archive.is_given or target.is_given
     if not reads_files:
         return NodeRows(call)
+
+    from neumann.cli.offline import open_state  # takes longer to import than a request to a node
+
     return open_state(call, archive, target, data_dir=data_dir, snapshot=snapshot).source()

@@ -13,9 +13,9 @@ from neumann.client.context import Context
 from neumann.client.locks.lease import Lease, removal
 from neumann.client.rows import Delete, Put
 from neumann.client.typed.models import Codec
-from neumann.errors import BadInput, LockLost, ModelMismatch
+from neumann.errors import LockLost, ModelMismatch
 from neumann.format.command import pack_value
-from neumann.format.job_rows import DUE, ERROR_BYTES_MAX, LEASES, TAKEN
+from neumann.format.job_rows import DUE, ERROR_BYTES_MAX, LEASES, TAKEN, check_queue_name
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key
 
@@ -129,6 +129,5 @@ def lease_lost(job: Job) -> LockLost:
 def queue_name(name: str) -> str:
     """Validate the name of a queue, and return it."""
     name = text("name", name)
-    if not 0 < len(name.encode()) <= 255:
-        raise BadInput("the name of a queue must have 1 to 255 bytes")
+    check_queue_name(name)
     return name
