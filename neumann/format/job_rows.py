@@ -1,5 +1,6 @@
 """The tables and keys that hold the jobs of queues (docs/internals/format.md#queues)."""
 
+import re
 from typing import NamedTuple, TypedDict
 
 from neumann.errors import BadInput
@@ -13,6 +14,7 @@ UNIQUE = "neumann_jobs_unique"  # The job id for each unique key.
 
 ERROR_BYTES_MAX = 500
 _TIMER_SUFFIX = key("timer")
+_DATED_ID = re.compile("[0-9a-f]{16}(?P<due_ns>[0-9a-f]{16})")
 
 
 class RetryPolicy(TypedDict):
@@ -51,6 +53,23 @@ def check_queue_name(name: str) -> None:
         raise BadInput("the name of a queue must be valid Unicode") from None
     if not 0 < size <= 255:
         raise BadInput("the name of a queue must have 1 to 255 bytes")
+
+
+def new_job_id(token: bytes, due_ns: int) -> str:
+    """Return the id of a new job, from eight random bytes and its due time.
+
+    The random part comes first, so that ids have no order, and differ in their first characters.
+    """
+    return f"{token.hex()}{due_ns:016x}"
+
+
+def first_due_key(queue: str, job_id: str) -> str | None:
+    """Return the key with which a job was added to `DUE`, or None if its id has no due time.
+
+    The ids of 0.18.0 and earlier have none. A job that is retried keeps its id, but gets another key.
+    """
+    dated = _DATED_ID.fullmatch(job_id)
+    return key(queue, int(dated["due_ns"], 16), job_id) if dated else None
 
 
 def timer_key(queue: str, time_ns: int, job_id: str) -> str:

@@ -15,7 +15,7 @@ from neumann.client.rows import Delete, Put
 from neumann.client.typed.models import Codec
 from neumann.errors import LockLost, ModelMismatch
 from neumann.format.command import pack_value
-from neumann.format.job_rows import DUE, ERROR_BYTES_MAX, LEASES, TAKEN, check_queue_name
+from neumann.format.job_rows import DUE, ERROR_BYTES_MAX, LEASES, TAKEN, check_queue_name, new_job_id
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key
 
@@ -107,18 +107,17 @@ def new_job(
     codec: Codec[Any] | None = None,
 ) -> tuple[str, Put]:
     """Return the id and the row of a job that has had no attempt."""
-    delay_s = delay(delay_s)
-    job_id = job_id or context.entropy.token(12).hex()
+    due_ns = context.now_ns() + round(delay(delay_s) * NS_PER_S)
+    job_id = job_id or new_job_id(context.entropy.token(8), due_ns)
     if codec is not None:
         value = codec.encode(job_id, value)
 
-    due_key = key(queue, context.now_ns() + round(delay_s * NS_PER_S), job_id)
     row = {"value": value, "attempts": 0, "error": ""}
     if len(pack_value(value)) > _LARGE_BYTES:
         # Later rows add an error text and the retry policy. If one of those rows were refused as too large,
         # the job would block the head of the queue.
         row["padding"] = bytes(ERROR_BYTES_MAX + 100)
-    return job_id, Put(DUE, due_key, row)
+    return job_id, Put(DUE, key(queue, due_ns, job_id), row)
 
 
 def lease_lost(job: Job) -> LockLost:
