@@ -18,7 +18,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann import Put
-from neumann.env import io_thread
+from neumann.env import io_thread, linux
 from neumann.env.loop_thread import LoopThread
 from neumann.errors import (
     BackPressure,
@@ -39,6 +39,8 @@ pytestmark = pytest.mark.integration
 
 WARM_UP_WRITES = 30  # After these, the store has measured the disk as fast.
 WRITES_PER_YIELD = 8  # A lone writer lets other tasks run after this many writes; see neumann/node/direct.py.
+READS_PER_YIELD = 128  # The same for a reader; see neumann/embedded/in_process.py.
+UNCACHED_ROWS = {f"{number:03}": f"{number:04}" * 1000 for number in range(500)}  # 2 MB in all
 
 
 async def test_another_thread_never_sees_rows_of_a_frame_that_is_being_applied(tmp_path, monkeypatch):
@@ -99,6 +101,68 @@ async def test_polling_a_row_lets_other_tasks_run(tmp_path):
         deadline = time.monotonic() + 30
         while await db.get("t", "k") is None:
             assert time.monotonic() < deadline
+
+
+@pytest.fixture
+async def uncached(tmp_path):
+    """A store whose table "t" has the rows `UNCACHED_ROWS` in a table file, and caches few of them."""
+    async with neumann.open(tmp_path, cache_bytes_max="256 KiB") as db:
+        await db.batch([Put("t", key, value) for key, value in UNCACHED_ROWS.items()])
+        await db.snapshot()
+
+    async with neumann.open(tmp_path, cache_bytes_max="256 KiB") as db:
+        await read_all_uncached(db)  # The first reads load the file's filters, in an I/O thread.
+        yield db
+
+
+async def read_all_uncached(db):
+    """Get each row, and check its value. Consecutive gets are far apart, so they need different blocks."""
+    keys = list(UNCACHED_ROWS)
+    random.Random(0).shuffle(keys)
+    for key in keys:
+        assert (await db.get("t", key)).value == UNCACHED_ROWS[key]
+
+
+async def test_gets_from_the_page_cache_are_direct_and_let_other_tasks_run(uncached, monkeypatch):
+    """Bug: an async get missed the page cache and began again in the node, which took twice as long."""
+    blocks_read = 0
+    gaps = []  # The number of blocks that were read between two turns of the observer.
+
+    def read_cached(fd, buffer, offset):  # This page cache has everything, on any file system.
+        nonlocal blocks_read
+        blocks_read += 1
+        return os.preadv(fd, [buffer], offset)
+
+    async def observe():
+        while True:
+            before = blocks_read
+            await asyncio.sleep(0)
+            gaps.append(blocks_read - before)
+
+    monkeypatch.setattr(linux, "read_cached", read_cached)
+    monkeypatch.setattr(uncached.node, "get", None)  # The ordinary path now fails.
+    observer = asyncio.create_task(observe())
+    await read_all_uncached(uncached)
+    observer.cancel()
+
+    assert blocks_read > 2 * READS_PER_YIELD
+    assert 0 < max(gaps) <= READS_PER_YIELD
+
+
+async def test_a_get_waits_for_the_disk_only_in_another_thread(uncached, monkeypatch):
+    threads = set()
+    pread = os.pread
+
+    def recording_pread(*arguments):
+        threads.add(threading.current_thread())
+        return pread(*arguments)
+
+    monkeypatch.setattr(linux, "read_cached", lambda fd, buffer, offset: 0)  # The page cache has nothing.
+    monkeypatch.setattr(os, "pread", recording_pread)
+    await read_all_uncached(uncached)
+
+    assert threads
+    assert threading.current_thread() not in threads
 
 
 @pytest.mark.parametrize(

@@ -145,7 +145,7 @@ class Callers:
     async def _get_from_node(self, row: str, stale: bool) -> Any:
         way = self._random.choice(("RPC", "task", "thread"))
         if way != "RPC":
-            version = read_now(self._node.replica, row, may_block=way == "thread")
+            version = read_now(self._node.replica, row, may_block=way == "thread", tries_page_cache=True)
             if version is not COLD:
                 self._counts["direct reads"] += 1
                 return version
