@@ -23,6 +23,7 @@ WITH_AGAINST = (
     "busy_store",
     "helpers",
     "index_memory",
+    "single_calls",
     "sql_filter",
     "write_amplification",
 )
@@ -69,7 +70,14 @@ GROUPS = {
         "litestream",
     ),
     "repositories": ("s3_requests", "slow_link", "delete_markers", "rpo"),
-    "costs that must not grow": ("put_calls", "deleted_rows", "short_runs", "watchers", "helpers"),
+    "costs that must not grow": (
+        "put_calls",
+        "single_calls",
+        "deleted_rows",
+        "short_runs",
+        "watchers",
+        "helpers",
+    ),
 }
 
 

@@ -9,7 +9,7 @@ import math
 
 import pytest
 
-from bench import aged_store, litestream, shared, sql_join, store_size, ycsb
+from bench import aged_store, litestream, shared, single_calls, sql_join, store_size, ycsb
 from bench.harness.load import Missing, require_conda
 from bench.harness.measured import Measured
 from bench.harness.stage import OURS, Stage
@@ -100,6 +100,14 @@ def test_sql_join(tmp_path):
     result = sql_join.measure(Stage(tmp_path, rounds=1, quick=True))
 
     assert len(result.ratio_line().splitlines()) == 3  # the join, and two kinds of NOT EXISTS
+
+
+@pytest.mark.release("benchmarks")
+def test_single_calls(tmp_path):
+    """The benchmark itself checks the result of each call."""
+    result = single_calls.measure(Stage(tmp_path, rounds=1, against=LAST))
+
+    assert len(result.ratio_line().splitlines()) == 4  # cancel, get, query and export
 
 
 @pytest.mark.release("benchmarks")

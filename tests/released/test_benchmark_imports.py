@@ -6,7 +6,10 @@ from tests.support.releases import LAST, check_out, run_in
 
 pytestmark = pytest.mark.integration
 
-MODULES = "aging", "indexed_sql", "large_puts", "random_puts", "select_star", "short_run", "uuid_index"
+MODULES = (
+    *("aging", "indexed_sql", "large_puts", "random_puts"),
+    *("select_star", "short_run", "timed_calls", "uuid_index"),
+)
 
 
 def test_they_import_nothing_that_the_release_lacks(tmp_path):
