@@ -20,6 +20,7 @@ UNNEEDED = {
     "neumann.backup.restore",
     "neumann.client",
     "neumann.node",
+    "neumann.offline.tools.import_rows",
     "neumann.storage",
 }
 ACCEPTED = (
