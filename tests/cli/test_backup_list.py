@@ -11,6 +11,7 @@ import pytest
 
 import neumann
 from neumann.backup.archive.targets import LATEST, parse_time
+from neumann.backup.files.repository import BACKUP, BEGUN
 from neumann.errors import ArchiveGap, BeyondArchive
 from neumann.format.special import Marker
 from neumann.format.times import time_text
@@ -47,10 +48,12 @@ def roll_back(months):
 def check_listed_times(run):
     """Check that a dry run accepts times across every listed window. Returns those of the text output."""
     printed = re.findall(r"restorable +(\S+) \.\. (\S+)", run("backup-list").out)
-    in_json = [
-        (window["first_time"], window["last_time"])
-        for window in run("backup-list", "--format", "json").json["windows"]
-    ]
+    listed = run("backup-list", "--format", "json").json
+    in_json = [(each["first_time"], each["last_time"]) for each in (*listed["windows"], *listed["periods"])]
+
+    # The console shows the rounded times of the periods.
+    rounded = [(period["rounded_first_time"], period["rounded_last_time"]) for period in listed["periods"]]
+    assert sorted(rounded) == sorted(printed)
 
     for first, last in {*printed, *in_json}:
         first_ns = parse_time(first or printed[-1][0])  # In JSON, a window may have no first time.
@@ -126,6 +129,22 @@ def test_a_gap_is_shown(months, run, has_later_backup):
     assert listed.code == ArchiveGap.exit_code
     labels = re.findall(r"^  (\w+)", listed.out, re.MULTILINE)
     assert labels == ["restorable", "GAP", *(["restorable"] if has_later_backup else [])]
+
+
+def test_only_a_backup_in_progress_is_unfinished(months, run):
+    """The console hides such a backup, but must show one that has lost its files."""
+    repository = months.repository()
+    in_progress, damaged, intact = (backup.id for backup in repository.backups())
+    repository.remove_record(BACKUP, in_progress)
+    repository.write_record(BEGUN, f"{in_progress}.token", {})
+    for backup_id in (in_progress, damaged):
+        for table in (months.path / "snapshots" / backup_id).glob("*.table"):
+            table.unlink()
+
+    backups = run("backup-list", "--format", "json").json["backups"]
+
+    unfinished = {backup["id"]: backup["unfinished"] for backup in backups}
+    assert unfinished == {in_progress: True, damaged: False, intact: False}
 
 
 def test_a_retired_timeline_is_listed_with_the_option_that_selects_it(months, run):

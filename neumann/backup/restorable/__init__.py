@@ -15,7 +15,7 @@ All targets:
 
 windows.py          finds the restorable windows of one timeline
 survey.py           finds the restorable windows of all timelines
-periods.py          turns those windows into the periods and gaps that `backup-list` prints
+periods.py          turns those windows into the periods and gaps that `backup-list` and the web console show
 summary.py          turns a survey into JSON
 losses.py           records the known losses, which a restore of `latest` does not need
 

@@ -1,10 +1,11 @@
-"""Turns the windows of a survey into the periods of time that `backup-list` prints, with their gaps."""
+"""Turns the windows of a survey into the periods and gaps that `backup-list` and the web console show."""
 
 from typing import NamedTuple
 
 from neumann.backup.archive.timelines import last_rollbacks
 from neumann.backup.restorable.path import Window
 from neumann.backup.restorable.survey import Survey
+from neumann.format.times import NS_PER_S, time_text
 
 
 class Period(NamedTuple):
@@ -13,6 +14,13 @@ class Period(NamedTuple):
     first_ns: int
     last_ns: int
     is_gap: bool = False
+
+    def rounded(self) -> tuple[str, str]:
+        """Return the first and the last time as text, rounded inward to seconds so that both lie within."""
+        rounded_up_ns = -(-self.first_ns // NS_PER_S) * NS_PER_S
+        if rounded_up_ns > self.last_ns:  # The period contains no full second to round to.
+            return time_text(self.first_ns), time_text(self.last_ns)
+        return time_text(rounded_up_ns, 0), time_text(self.last_ns, 0)
 
 
 def periods_by_timeline(survey: Survey) -> dict[str, list[Period]]:
