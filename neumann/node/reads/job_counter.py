@@ -33,6 +33,11 @@ _PAUSE_NS_MAX = 300 * NS_PER_S
 _RETRY_NS = 60 * NS_PER_S
 
 
+class _Position(NamedTuple):
+    timeline: str
+    applied_index: int
+
+
 class _Cached(NamedTuple):
     """The newest count for /metrics.
 
@@ -41,14 +46,14 @@ class _Cached(NamedTuple):
         queues: The number of queues with jobs, including those that are not exported.
         time_ns: The wall-clock time for which the counts hold.
         until_ns: When the next job becomes due, which outdates the counts.
-        position: The timeline and the applied index. A change of either outdates the counts too.
+        position: Which state was counted. A change outdates the counts too.
     """
 
     exported: dict[str, Tally]
     queues: int
     time_ns: int
     until_ns: float
-    position: tuple[str, int] | None
+    position: _Position | None
 
 
 _UNKNOWN = _Cached(exported={}, queues=0, time_ns=0, until_ns=0, position=None)
@@ -79,9 +84,14 @@ class JobCounter:
         if replica is None:
             return
 
+        # After a rejoin, the old counts are not merely late: their jobs may have been discarded.
+        position = _position(replica)
+        if self._cached.position is not None and self._cached.position.timeline != position.timeline:
+            self._cached = _UNKNOWN
+
         cached = self._cached
         now_ns = self._clock.wall_ns()
-        if cached.position == _position(replica) and cached.time_ns <= now_ns < cached.until_ns:
+        if cached.position == position and cached.time_ns <= now_ns < cached.until_ns:
             # The counts still hold, and only the waiting times have grown.
             self._cached = cached._replace(time_ns=now_ns)
         elif self._clock.monotonic_ns() >= self._next_count_ns:
@@ -129,11 +139,11 @@ class JobCounter:
         return result
 
 
-def _position(replica: Replica) -> tuple[str, int]:
-    return str(replica.identity.timeline), replica.applier.applied_index
+def _position(replica: Replica) -> _Position:
+    return _Position(str(replica.identity.timeline), replica.applier.applied_index)
 
 
-def _count_for_export(view: View, position: tuple[str, int], now_ns: int, previous: _Cached) -> _Cached:
+def _count_for_export(view: View, position: _Position, now_ns: int, previous: _Cached) -> _Cached:
     """Count the jobs, and choose the queues that /metrics exports. This runs in the I/O thread."""
     tallies = tally_jobs(view, now_ns)
     until_ns = min((tally.next_due_ns for tally in tallies.values()), default=math.inf)

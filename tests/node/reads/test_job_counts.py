@@ -12,6 +12,7 @@ from neumann.format.command import PUT, encode_batch, encode_delete, pack_value
 from neumann.format.job_rows import DUE, timer_key
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key
+from neumann.node.reads import job_counter
 from neumann.node.reads.job_counter import EXPORTED_QUEUES_MAX
 from tests.sim.keeping import form
 from tests.sim.world import World
@@ -74,6 +75,24 @@ def test_of_too_many_queues_those_with_the_oldest_jobs_are_exported():
         assert gauges["jobs"]["z", "waiting"] == 1
         assert sum(gauges["jobs"].values()) == EXPORTED_QUEUES_MAX
         assert gauges["jobs_omitted_queues"] == 1
+
+    on_one_node(scenario)
+
+
+def test_the_counts_of_another_timeline_are_not_exported(monkeypatch):
+    """Bug: after a rejoin, a discarded queue stayed in the metrics until the next count had ended."""
+
+    async def never_ending(*arguments):
+        await asyncio.Event().wait()
+
+    async def scenario(node):
+        await add_jobs(node, key("mail", 1, "a"))
+        with monkeypatch.context() as patch:
+            patch.setattr(job_counter, "_position", lambda replica: job_counter._Position("ended", 1))
+            assert (await scrape(node))["jobs"]
+
+        monkeypatch.setattr(node.jobs, "_read", never_ending)
+        assert not (await scrape(node))["jobs"]
 
     on_one_node(scenario)
 
