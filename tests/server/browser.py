@@ -216,6 +216,17 @@ class Browser:
             )
         )
 
+    def is_dimmed(self, selector: str) -> bool:
+        """Return whether an element, or one that contains it, is partly transparent."""
+        return bool(
+            self.run(
+                """const isDimmed = (element) =>
+                  element && (getComputedStyle(element).opacity < 1 || isDimmed(element.parentElement));
+                return isDimmed(document.querySelector(arguments[0]))""",
+                selector,
+            )
+        )
+
     def clipboard(self) -> str:
         """Return the text that was copied last."""
         self._devtools("Browser.grantPermissions", permissions=["clipboardReadWrite"])

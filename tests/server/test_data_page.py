@@ -149,6 +149,8 @@ def test_a_link_opens_a_row_even_if_it_is_on_another_page(browser, store):
     browser.back()
     browser.wait("!detail.open")
     wait_for_page(browser, 1)
+    # Bug: the focus was lost, here and below.
+    assert browser.run("return document.activeElement.innerText") == "000"
 
     # Somebody who gets a link can close the row, and stays in its table.
     browser.open("about:blank")
@@ -157,10 +159,41 @@ def test_a_link_opens_a_row_even_if_it_is_on_another_page(browser, store):
     assert json.loads(browser.run("return detail.querySelector('pre').innerText")) == {"total": 120}
     browser.press(ESCAPE)
     browser.wait("!detail.open && location.hash == '#data?table=orders'")
+    assert browser.run("return document.activeElement.id") == "rows-title"
 
     open_link(browser, url, table="orders", row="gone")
     assert "gone" in browser.run("return document.getElementById('rows-error').innerText")
     assert not browser.run("return detail.open")
+
+
+def test_a_link_opens_the_same_row_of_a_result_or_none(browser, store):
+    """Bug: it had only the position, and so opened whichever row was there by then."""
+    db, url = store
+    db.put("scores", "bob", 1)
+    open_link(browser, url, sql="SELECT key, value FROM scores ORDER BY key")
+    open_first_row(browser)
+
+    browser.reload()
+    browser.wait("detail.open && detail.innerText.includes('bob')")
+
+    db.put("scores", "ann", 1)
+    browser.reload()
+    browser.wait("document.getElementById('rows-error').innerText")
+    assert first_column(browser) == ["ann", "bob"]
+    assert not browser.run("return detail.open")
+
+
+def test_a_phone_shows_that_there_are_more_tables(browser, store):
+    """Bug: the list ended exactly after its fifth entry."""
+    db, url = store
+    db.batch([neumann.Put(f"table-{number}", "k", 1) for number in range(7)])
+    open_link(browser, url, table="accounts")
+    browser.resize(*PHONE)
+
+    count = browser.wait("document.querySelectorAll('#own-tables button').length")
+    assert browser.run("return document.getElementById('tables-title').innerText") == f"Tables ({count})"
+    entries_in_sight = browser.run("return tables.clientHeight / tables.querySelector('button').offsetHeight")
+    assert 0.3 < entries_in_sight % 1 < 0.8, "the last one is visibly cut off"
 
 
 def test_the_example_query_works_on_the_selected_table(browser, store):
@@ -243,6 +276,13 @@ def test_a_tuple_key_is_found_as_it_is_shown(browser, store):
         assert found_by(prefix) == of_ann, prefix
     assert found_by('["an') == [*of_ann, '["anna", 0]']
     assert found_by('["ann", true]') == []
+
+    # SQL compares the stored key, and its error says what to write instead.
+    open_link(browser, url, sql=f"SELECT key FROM visits WHERE key = '{of_ann[0]}'")
+    error = browser.run("return document.getElementById('rows-error').innerText")
+    [literal] = re.findall(r"write ('.+')", error)
+    open_link(browser, url, sql=f"SELECT key FROM visits WHERE key = {literal}")
+    assert first_column(browser) == [of_ann[0]]
 
 
 def test_a_prefix_that_finds_no_tuple_key_shows_one_that_does(browser, store):
@@ -341,12 +381,16 @@ def test_it_loads_again_after_an_outage(browser, tmp_path):
         rows = [{"table": "orders", "key": f"{n:03}", "value": "kept"} for n in range(2 * PAGE_ROWS)]
         member.must_request("POST", "/kv", {"ops": [{"put": row} for row in rows]})
         open_link(browser, member.admin_url, table="orders", start=f"{PAGE_ROWS:03}")
+        assert not browser.run("return document.querySelector('#data-view .notice').checkVisibility()")
 
         # The rows that are loaded can be opened during the outage, also after one was closed.
+        # Bug: on a phone, the dialog covered the only notice of the outage.
         member.stop()
         browser.wait("verdict.innerText == 'NO RESPONSE'")
+        browser.resize(*PHONE)
         for _ in range(2):
             assert open_first_row(browser) == (f"{PAGE_ROWS:03}", "kept")
+            assert browser.is_in_sight("#detail .notice")
             browser.press(ESCAPE)
             browser.wait("!detail.open && !location.hash.includes('row=')")
 
@@ -354,7 +398,6 @@ def test_it_loads_again_after_an_outage(browser, tmp_path):
         browser.click("#previous")
         errors = "document.querySelectorAll('#tables-note:not(:empty), #rows-error:not(:empty)').length"
         browser.wait(f"{errors} == 1")
-        browser.resize(*PHONE)
         assert browser.run("scrollTo(0, document.body.scrollHeight); return scrollY") > 100
         assert browser.is_in_sight("#reason")
 
@@ -390,12 +433,19 @@ def test_no_view_keeps_what_a_restore_has_discarded(browser, tmp_path):
         member.must_request("PUT", "/kv/junk/1", 1)
         open_link(browser, member.admin_url, table="orders", row="1")
         browser.wait("detail.open && tables.innerText.includes('junk')")
-        with browser.hidden():
-            member.stop()
-            member.must_admin("restore", "--until-name", "before")
-            cluster.start()
+        with browser.blocking("/kv"):
+            with browser.hidden():
+                member.stop()
+                member.must_admin("restore", "--until-name", "before")
+                cluster.start()
+
+            # Until the tables can be listed again, their names do not look current.
+            browser.wait("document.getElementById('tables-note').innerText")
+            browser.wait("document.body.matches('.SAFE, .DEGRADED')")
+            assert browser.is_dimmed("#tables button[value=junk]")
         browser.wait("detail.open && detail.innerText.includes('good')")
         browser.wait("!tables.innerText.includes('junk') && !rows.innerText.includes('bad')")
+        assert not browser.is_dimmed("#tables")
 
         # A query has run, and Changes opens during the outage.
         member.must_admin("restore-point", "again")
@@ -405,8 +455,48 @@ def test_no_view_keeps_what_a_restore_has_discarded(browser, tmp_path):
         member.stop()
         browser.click("#tabs a:nth-child(3)")
         browser.wait("document.getElementById('changes-note').matches('.trouble')")
+        browser.type("#changes-table", "unfinished")
         member.must_admin("restore", "--until-name", "again")
         cluster.start()
         browser.wait("writers.checkVisibility() && !document.getElementById('changes-note').innerText")
+        # Bug: the end of the outage cleared the form.
+        assert browser.run("return document.getElementById('changes-table').value") == "unfinished"
         browser.click("#tabs a:nth-child(2)")
         browser.wait("rows.innerText.trim() == 'good'")
+
+
+@pytest.mark.release("procedures")
+def test_a_node_whose_timeline_has_ended_marks_all_its_data(browser, tmp_path):
+    """Bug: under DOWN, the rows, tables and queues that a restore had discarded looked current."""
+    with Cluster(tmp_path, sections={"backup": {"protect": str(created(tmp_path / "repo"))}}) as cluster:
+        member, _, restored = cluster.members
+        cluster.start("--bootstrap")
+        cluster.wait_voters(3)
+        member.must_request("PUT", "/kv/orders/1", "good")
+        member.must_admin("restore-point", "before")
+        with neumann.sync.connect(cluster.contact, **cluster.access) as db:
+            db.put("orders", "1", "bad")
+            db.queue("junk").put(1)
+            db.wait_protected()
+        open_link(browser, member.admin_url, table="orders", row="1")
+        browser.wait("detail.open && queues.textContent.includes('junk')")
+
+        # Another node is restored, and this one starts without a rejoin.
+        cluster.stop()
+        restored.must_admin("restore", "--until-name", "before")
+        for each in (restored, member):
+            each.start()
+        browser.wait("verdict.innerText == 'DOWN' && !main.hidden")
+        for selector in ("#rows", "#detail-text", "#tables", "#queues"):
+            assert browser.is_dimmed(selector), selector
+        assert browser.is_in_sight("#detail .notice")
+        assert not browser.is_dimmed("#recovery"), "the operator needs it now"
+
+        # After the rejoin, all is current again.
+        member.stop()
+        member.must_admin("rejoin", "--yes")
+        member.start()
+        browser.wait("detail.open && detail.innerText.includes('good')")
+        browser.wait("!queues.textContent.includes('junk')")
+        for selector in ("#rows", "#detail-text", "#queues"):
+            assert not browser.is_dimmed(selector), selector

@@ -24,6 +24,8 @@ const DEFAULT_RANGE = byId("changes-range").querySelector("[selected]").value;
 let zooms = []; // summaries with their `scope`: the one that was requested, then each range that was zoomed into
 let selection = null; // { first, last } are bucket numbers; a group also has `group`
 let summaryRequest = null; // the AbortController of the latest request
+let awaitsRepository = false; // whether that request has failed because the repository was missing or unreachable
+let formLink = ""; // the URL of the scope with which the form was filled, without its `zoom`
 
 const shownSummary = () => zooms.at(-1);
 // Shortens the times in a text, except in its commands.
@@ -72,6 +74,7 @@ async function showProgress(target) {
 async function requestSummary(query, note, { isRepeated = false } = {}) {
   cancelSummary();
   const controller = (summaryRequest = new AbortController());
+  awaitsRepository = false;
   note.className = "quiet";
   const progress = element("span", {}, "Reading the log in the repository… ");
   const polling = setInterval(showProgress, PROGRESS_MS, progress);
@@ -89,6 +92,8 @@ async function requestSummary(query, note, { isRepeated = false } = {}) {
   } catch (error) {
     if (controller.signal.aborted) return null;
     if (isOutage(error) && !isRepeated) outdatedViews.add("changes");
+    awaitsRepository = ["not_found", "unavailable"].includes(error.body?.code);
+    if (awaitsRepository && !isRepeated) listAgainSoon(); // the next listing that succeeds repeats the request
     note.className = "trouble";
     setText(note, `The changes cannot be shown: ${visibleLines(error.message)}`);
     return null;
@@ -142,9 +147,7 @@ function scopeOf({ table = "", writer = "", field = "", range = "", since = "", 
 
 // Returns a short name by which a link finds a group again, even if the group has grown or the list has another order.
 function groupId({ since, table, writer, kind, fields, usual, includes_others: includesOthers }) {
-  const traits = JSON.stringify([table, writer, kind, fields, includesOthers, shownSummary().field && usual]);
-  const hash = [...traits].reduce((sum, character) => (Math.imul(sum, 31) + character.codePointAt(0)) >>> 0, 0);
-  return `${since}-${hash.toString(36)}`;
+  return `${since}-${fingerprint([table, writer, kind, fields, includesOthers, shownSummary().field && usual])}`;
 }
 
 // Shows a place. A summary that is still among the zoom levels is not requested again.
@@ -165,7 +168,12 @@ function showChanges(place, { isNewView, isResumed, isOutdated }) {
   if (hadFocus && (focused === document.body || focused.closest("[hidden]"))) byId("changes-title").focus();
 }
 
+// Fills the form when the scope has changed. Otherwise it keeps what the user has typed since.
 function fillForm(scope) {
+  const link = linkTo({ ...scope, zoom: "" });
+  if (link === formLink) return;
+  formLink = link;
+
   const { table, writer, range } = scope;
   for (const name of ["table", "writer", "field", "since", "until"]) byId(`changes-${name}`).value = scope[name];
   byId("changes-range").value = range || DEFAULT_RANGE;

@@ -47,6 +47,12 @@ function formatBytes(number) {
   return `${value.toFixed(power && value < 10 ? 1 : 0)} ${["B", "KB", "MB", "GB", "TB"][power]}`;
 }
 
+// Returns a short hash (FNV-1a) of a value's JSON, by which a link recognizes it.
+function fingerprint(value) {
+  const add = (hash, character) => Math.imul(hash ^ character.codePointAt(0), 0x01000193) >>> 0;
+  return [...JSON.stringify(value)].reduce(add, 0x811c9dc5).toString(36);
+}
+
 function element(name, properties, ...children) {
   const made = Object.assign(document.createElement(name), properties);
   made.append(...children);

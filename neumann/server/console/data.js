@@ -2,7 +2,7 @@
 //
 // The grid (grid.js) shows either the result of a query or a page of a table. So the tab's place (place.js) has either
 // `sql`, or a `table` with a `prefix`, the number of the `page`, and the key at which that page `start`s.
-// `row` names the row whose dialog is open: by its key, or by its number in a result.
+// `row` names the row whose dialog is open: by its key, or in a result by its number and its content.
 
 const PAGE_ROWS = 50;
 const SQL_ROWS_SHOWN = 500;
@@ -75,6 +75,8 @@ function listTables(own, internal) {
   rebuildFrom(own, byId("own-tables"), (names) => names.map(link));
   rebuildFrom(internal, byId("internal-tables"), (names) => names.map(link));
   byId("internal").hidden = !internal.length;
+  byId("tables").classList.remove("outdated");
+  setText(byId("tables-count"), own.length ? `(${formatCount(own.length)})` : "");
   markOpenTable();
 }
 
@@ -182,7 +184,7 @@ function showPage(place, { isNewView }) {
     showFields(rows, hasFailedJobs ? ["error"] : []);
     detailOfRow = (key) => {
       const row = [...rows, open].find((each) => each?.key === key);
-      return row && [keyText(key), indentedJson(row.value)];
+      return row && { title: keyText(key), json: indentedJson(row.value), position: rows.indexOf(row) };
     };
     if (scrollsToFirstRow) byId("rows").rows[0]?.scrollIntoView({ block: "nearest" });
 
@@ -241,15 +243,24 @@ function showQuery(place, { isRepeated }) {
       hasQueryFailedAgain = isRepeated && isOutage(error);
       throw error;
     });
-  showRead(place, { title: "Query result", work, show: showResult });
+  showRead(place, { title: "Query result", work, show: (result) => showResult(place, result) });
 }
 
 // A result does not say where a text comes from, so only a column with the name `key` can have tuple keys.
-function showResult({ columns, rows, index, warnings = [] }) {
+function showResult(place, { columns, rows, index, warnings = [] }) {
   const cell = (value, c) => (columns[c].toLowerCase() === "key" && typeof value === "string" ? keyText(value) : value);
   const cells = rows.slice(0, SQL_ROWS_SHOWN).map((row) => row.map(cell));
-  showRows(columns, cells, (n) => `${n + 1}`);
-  detailOfRow = (number) => rows[number - 1] && [`Row ${number}`, resultRowJson(columns, rows[number - 1])];
+  // When the query runs again, another row may be at this position.
+  const nameOf = (position) => `${position + 1}-${fingerprint(rows[position])}`;
+  showRows(columns, cells, nameOf);
+  detailOfRow = (name) => {
+    const position = parseInt(name) - 1;
+    if (!rows[position] || name !== nameOf(position)) return null;
+    return { title: `Row ${position + 1}`, json: resultRowJson(columns, rows[position]), position };
+  };
+  if (place.row && !detailOfRow(place.row)) {
+    setText(byId("rows-error"), "The result has changed, so the row that this link names cannot be opened.");
+  }
 
   const shown = rows.length > SQL_ROWS_SHOWN ? `; the first ${SQL_ROWS_SHOWN} are shown` : "";
   const summary = `${plural(rows.length, "row")} at index ${formatCount(index)}${shown}.`;

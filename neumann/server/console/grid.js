@@ -4,7 +4,8 @@ const CELL_CHARS = 200;
 const FIELDS_SHOWN = 20;
 const TAGGED_VALUE = /^\$(bytes|map|float|ext)$/; // types that JSON lacks (format/values.py)
 
-let detailOfRow = () => null; // returns the title and the JSON of the row that the place's `row` names, if it exists
+// Returns the `title`, the `json` and the `position` in the grid of the row that a place's `row` names, if it exists.
+let detailOfRow = () => null;
 
 // A JSON.parse reviver that keeps numbers as they were sent. JavaScript would round an integer above 2^53, and show 5.0
 // as 5.
@@ -97,10 +98,15 @@ function showDetail() {
   const detail = view === "data" && row && detailOfRow(row);
   if (!detail) return byId("detail").close();
 
-  const [title, json] = detail;
+  const { title, json, position } = detail;
   setText(byId("detail-title"), visible(title));
   setText(byId("detail-text"), visibleLines(json));
-  if (!byId("detail").open) byId("detail").showModal();
+  if (byId("detail").open) return;
+
+  // A dialog that closes returns the focus to where it was. The row of a link may be on another page.
+  const opener = byId("rows").rows[position]?.querySelector("button") ?? byId("rows-title");
+  opener.focus({ preventScroll: true });
+  byId("detail").showModal();
 }
 
 // The user's wish to close the dialog only changes the place. The event `close` comes too late to tell who has caused it.

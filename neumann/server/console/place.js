@@ -59,8 +59,10 @@ function showPlace() {
 // Tells whether a request has failed because the node, or the proxy before it, could not serve at that moment.
 const isOutage = (error) => error instanceof TypeError || [502, 503, 504].includes(error.status);
 
+// Has all views load again. Each element with the store's data stays dimmed until its new content has arrived.
 function outdateAllViews() {
   for (const view of VIEWS) outdatedViews.add(view);
+  for (const each of byId("main").querySelectorAll(".data")) each.classList.add("outdated");
 }
 
 // Loads the open view again if it is outdated. It is called after each poll that finds the cluster serving.

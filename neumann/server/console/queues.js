@@ -29,6 +29,7 @@ function showQueues(metrics) {
   const counted = gauge(metrics, "jobs_counted_timestamp_seconds") * 1000;
   const omitted = gauge(metrics, "jobs_omitted_queues");
   byId("queues-card").hidden = !queues.size;
+  byId("queues-table").classList.remove("outdated");
   fillTable(
     byId("queues"),
     [...queues].map(([label, jobs]) => [
