@@ -4,6 +4,8 @@ from datetime import UTC, datetime
 from functools import lru_cache
 
 NS_PER_S = 1_000_000_000
+_TWO_DIGITS = tuple(f"{number:02}" for number in range(60))
+"""A scan of SQL may format the time of each row, and a format specification is slow."""
 
 
 def time_text(time_ns: int, digits: int = 9) -> str:
@@ -15,9 +17,9 @@ def time_text(time_ns: int, digits: int = 9) -> str:
     assert time_ns >= 0 and digits in (0, 3, 6, 9)
     seconds, rest = divmod(time_ns, NS_PER_S)
     days, second = divmod(seconds, 86_400)
-    text = f"{_day_text(days)}T{second // 3600:02}:{second // 60 % 60:02}:{second % 60:02}"
-    fraction = f".{rest:09d}"[: 1 + digits] if digits else ""
-    return f"{text}{fraction}Z"
+    clock = f"{_TWO_DIGITS[second // 3600]}:{_TWO_DIGITS[second // 60 % 60]}:{_TWO_DIGITS[second % 60]}"
+    fraction = "." + str(rest).zfill(9)[:digits] if digits else ""
+    return f"{_day_text(days)}T{clock}{fraction}Z"
 
 
 @lru_cache(1024)  # each row over HTTP has a time, and strftime is slow
