@@ -5,36 +5,25 @@ that `?` as the value that the caller meant, such as `'%{name}%'` and `ORDER BY 
 """
 
 import re
-from functools import cache
 from itertools import accumulate
 from string.templatelib import Interpolation, Template
 
 from neumann.client.arguments import text
 from neumann.errors import BadInput
+from neumann.storage.query.spelling import words_of
 
-_WORD_CHARACTER = r"[\w$\x80-\U0010ffff]"
+_Placeholders = dict[int, Interpolation[object]]
+"""The placeholders of a template in their order, by the offset of the `?` that stands for each."""
+
+_PARAMETER = re.compile(r"\?[0-9]*|[:@$#][^\s,()]+")
 _ENDS_OF_LIST = frozenset(
-    {"LIMIT", "HAVING", "WINDOW", "ORDER", "UNION", "INTERSECT", "EXCEPT", "ROWS", "RANGE", "GROUPS", ";", ""}
+    {"limit", "having", "window", "order", "union", "intersect", "except", "rows", "range", "groups", ";", ""}
 )
-"""The tokens that end the terms after BY. The empty one is the end of the statement."""
-_ENDS_OF_TERM = _ENDS_OF_LIST | {",", ")", "ASC", "DESC", "NULLS", "COLLATE"}
+"""The words that end the terms after BY. The empty one is the end of the statement."""
+_ENDS_OF_TERM = _ENDS_OF_LIST | {",", ")", "asc", "desc", "nulls"}
 
 _WRITE_THE_NAME = "write the name in the template's text; to vary it, choose a template and join it with +"
 _BUILD_THE_VALUE = "put the whole value into one placeholder without quotes, as in LIKE {prefix + '%'}"
-
-
-@cache
-def _token_pattern() -> re.Pattern[str]:
-    """Return the pattern of SQLite's tokens. An unclosed quote or comment extends to the end.
-
-    It is compiled at its first use, because that is slow.
-    """
-    return re.compile(
-        r"(?P<comment>--[^\n]*|/\*.*?(?:\*/|\Z))"
-        r"""|(?P<text>'[^']*'?)|(?P<name>"[^"]*"?|`[^`]*`?|\[[^\]]*\]?)"""
-        rf"|(?P<parameter>\?[0-9]*|[:@$#]{_WORD_CHARACTER}+)|(?P<word>{_WORD_CHARACTER}+)|\S",
-        re.DOTALL,
-    )
 
 
 def statement_of(template: Template) -> str:
@@ -46,9 +35,9 @@ def statement_of(template: Template) -> str:
     ends = accumulate(len(part) + 1 for part in template.strings[:-1])
     placeholders = {end - 1: each for end, each in zip(ends, template.interpolations, strict=True)}
 
-    tokens = list(_token_pattern().finditer(sql))
-    _check_tokens(tokens, placeholders)
-    _check_positions([token for token in tokens if token.lastgroup != "comment"], placeholders)
+    _check_placeholders(sql, placeholders)
+    _refuse_other_parameters(sql, placeholders)
+    _check_positions(sql, placeholders)
     return sql
 
 
@@ -80,37 +69,29 @@ def _check_content(placeholder: Interpolation[object]) -> None:
         )
 
 
-def _check_tokens(tokens: list[re.Match[str]], placeholders: dict[int, Interpolation[object]]) -> None:
-    """Refuse a placeholder that is not a token of its own, and any other parameter.
-
-    `placeholders` maps the offset of each `?` that stands for a placeholder to that placeholder.
-    """
-    for token in tokens:
-        offsets = (token.start() + mark.start() for mark in re.finditer(r"\?", token[0]))
-        placeholder = next((placeholders[offset] for offset in offsets if offset in placeholders), None)
-        if placeholder is None:
-            if token.lastgroup == "parameter":
-                raise BadInput(
-                    f"the template has the parameter {token[0]:.40}, which gets no value",
-                    remedy="write its value in braces, as in state = {state}",
-                )
-            continue
-
+def _check_placeholders(sql: str, placeholders: _Placeholders) -> None:
+    """Refuse a placeholder that is not a word of its own."""
+    # For each `?` outside a comment, the first character of the word that contains it.
+    initials = {
+        end - len(word) + mark.start(): word[0]
+        for word, end in words_of(sql)
+        for mark in re.finditer(r"\?", word)
+    }
+    for offset, placeholder in placeholders.items():
         name = label(placeholder)
-        match token.lastgroup:
-            case "comment":
+        match initials.get(offset):
+            case None:
                 raise BadInput(f"{name} is inside a comment, where SQL ignores it", remedy="remove it")
-            case "text":
+            case "'":
                 raise BadInput(f"{name} is inside quotes, where it is no parameter", remedy=_BUILD_THE_VALUE)
-            case "name":
+            case '"' | "`" | "[":
                 raise BadInput(
                     f"{name} is inside a quoted name, but a value never becomes a name",
                     remedy=f"for a value, remove the quotes; otherwise {_WRITE_THE_NAME}",
                 )
 
         # SQLite would read `{a}1` as the parameter ?1, and `{a}px` as a value with the alias px.
-        offset = token.start()
-        neighbours = token.string[max(offset - 1, 0) : offset] + token.string[offset + 1 : offset + 2]
+        neighbours = sql[max(offset - 1, 0) : offset] + sql[offset + 1 : offset + 2]
         if any(character.isalnum() or character in "_?'\":@$#" for character in neighbours):
             raise BadInput(
                 f"{name} touches other text, but a parameter is a whole value",
@@ -118,30 +99,67 @@ def _check_tokens(tokens: list[re.Match[str]], placeholders: dict[int, Interpola
             )
 
 
-def _check_positions(tokens: list[re.Match[str]], placeholders: dict[int, Interpolation[object]]) -> None:
-    """Refuse a placeholder in the place of a table or a column. `tokens` has no comments."""
-    words = ["", "", *(token[0].upper() for token in tokens), ""]
+def _refuse_other_parameters(sql: str, placeholders: _Placeholders) -> None:
+    """Refuse a parameter in the template's own text, such as `?1` or `:name`."""
+    for word, end in words_of(sql):
+        start = end - len(word)
+        if start not in placeholders and (parameter := _PARAMETER.match(sql, start)):
+            raise BadInput(
+                f"the template has the parameter {parameter[0]:.40}, which gets no value",
+                remedy="write its value in braces, as in state = {state}",
+            )
+
+
+def _check_positions(sql: str, placeholders: _Placeholders) -> None:
+    """Refuse a placeholder in the place of a table or a column. Each `?` among the words is a placeholder."""
+    words = [*(word for word, _ in words_of(sql)), "", ""]  # The padding serves both ends of the statement.
+    sort_terms = _placeholders_as_terms(words)
+    positions = (at for at, word in enumerate(words) if word == "?")
+    for at, placeholder in zip(positions, placeholders.values(), strict=True):
+        earlier, before, after = words[at - 2], words[at - 1], words[at + 1]
+        is_table = before == "join" or (before == "from" and earlier != "distinct")  # IS DISTINCT FROM {x}
+        # SQLite accepts `ORDER BY ?`, and sorts by a constant.
+        if is_table or at in sort_terms or "." in (before, after):
+            raise BadInput(
+                f"{label(placeholder)} stands for a table or a column, but a value never becomes a name",
+                remedy=_WRITE_THE_NAME,
+            )
+
+
+def _placeholders_as_terms(words: list[str]) -> set[int]:
+    """Return the position of each `?` that is a whole term after ORDER BY, GROUP BY or PARTITION BY."""
+    term_starts = []
     lists_terms = [False]  # For each open parenthesis, whether this is the list after a BY.
-    for token, earlier, before, word, after in zip(
-        tokens, words, words[1:], words[2:], words[3:], strict=False
-    ):
+    for at, word in enumerate(words):
         if word == "(":
             lists_terms.append(False)
         elif word == ")" and len(lists_terms) > 1:
             lists_terms.pop()
-        elif word == "BY" and before in ("ORDER", "GROUP", "PARTITION"):  # A column may be named `by`.
+        elif word == "by" and words[at - 1] in ("order", "group", "partition"):  # A column may be named `by`.
             lists_terms[-1] = True
+            term_starts.append(at + 1)
         elif word in _ENDS_OF_LIST:
             lists_terms[-1] = False
+        elif word == "," and lists_terms[-1]:
+            term_starts.append(at + 1)
+    positions = (_sole_placeholder(words, start) for start in term_starts)
+    return {position for position in positions if position is not None}
 
-        if token.start() not in placeholders:
-            continue
-        is_table = before == "JOIN" or (before == "FROM" and earlier != "DISTINCT")  # IS DISTINCT FROM {x}
-        # SQLite accepts `ORDER BY ?`, and sorts by a constant.
-        is_term = lists_terms[-1] and before in ("BY", ",") and after in _ENDS_OF_TERM
-        if is_table or is_term or "." in (before, after):
-            raise BadInput(
-                f"{label(placeholders[token.start()])} stands for a table or a column, "
-                "but a value never becomes a name",
-                remedy=_WRITE_THE_NAME,
-            )
+
+def _sole_placeholder(words: list[str], start: int) -> int | None:
+    """Return the position of the `?` if the term at `start` has only that, parentheses, signs and COLLATE."""
+    at = start
+    while words[at] in ("(", "+", "-"):
+        at += 1
+    if words[at] != "?":
+        return None
+
+    unclosed = words[start:at].count("(")
+    end = at + 1
+    while words[end] == "collate" or (unclosed and words[end] == ")"):
+        if words[end] == "collate":
+            end += 2
+        else:
+            unclosed -= 1
+            end += 1
+    return at if not unclosed and words[end] in _ENDS_OF_TERM else None

@@ -63,6 +63,13 @@ def test_a_value_is_converted_like_any_parameter(value):
         pytest.param(
             t"SELECT n FROM t ORDER BY {B} = n DESC, max(n, {A}, 0) LIMIT 0, {A}", [(2,)], id="order"
         ),
+        pytest.param(
+            t"SELECT n FROM t ORDER BY ({B}) = n DESC, n - {A} LIMIT 1", [(2,)], id="part of a term"
+        ),
+        pytest.param(
+            t"SELECT n FROM t ORDER BY ({B} COLLATE NOCASE = n) DESC LIMIT 1", [(2,)], id="collated operand"
+        ),
+        pytest.param(t"SELECT n FROM t ORDER BY ({B}, {A}) = (n, 1) DESC LIMIT 1", [(2,)], id="row value"),
         pytest.param(t"SELECT (SELECT n FROM t ORDER BY n), {B}, 3", [(1, 2, 3)], id="after a subquery"),
         pytest.param(t"SELECT coalesce(by, {A}) FROM (SELECT NULL AS by)", [(1,)], id="a column named by"),
         pytest.param(t"SELECT n FROM t WHERE " + CONDITION, [(1,)], id="joined templates"),
@@ -122,6 +129,17 @@ def test_a_misused_placeholder_is_refused_with_its_name_and_the_cause(cause, tem
 
     assert f"{{{template.interpolations[0].expression}}}" in refused.value.message
     assert cause in refused.value.message
+
+
+@pytest.mark.parametrize(
+    "terms",
+    [t"({A})", t"n, (({A})) DESC", t"-{A}", t"({A} COLLATE NOCASE)", t"(+{A}) COLLATE NOCASE LIMIT 1"],
+    ids=lambda terms: "{}".join(terms.strings),
+)
+def test_parentheses_or_a_sign_do_not_make_a_placeholder_a_column(terms):
+    """Bug: `ORDER BY ({column})` was not refused, and sorted by a constant."""
+    with pytest.raises(BadInput, match="table or a column"):
+        sql_and_params(t"SELECT n FROM t ORDER BY " + terms, ())
 
 
 @pytest.mark.parametrize("parameter", ["?", "?1", ":name", "@name", "$name", "#name", ":1"])
