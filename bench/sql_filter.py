@@ -1,6 +1,6 @@
 """Filters and a small join of `db.query`, with and without indexes, beside sqlite3; `SELECT *` by key.
 
-There are three parts, all on tables of orders:
+There are four parts, all on tables of orders:
 
 1. Filters without an index (`_FILTERS`). Both sides count the matches among 200,000 rows, which sqlite3
    holds as JSON. FILTER_rows_per_s is the rows searched in a CPU second. The main ratio is neumann's
@@ -8,6 +8,8 @@ There are three parts, all on tables of orders:
 2. Statements that an index serves (harness/indexed_sql.py). STATEMENT_over_sqlite is neumann's rate over
    sqlite3's, and STATEMENT_over_baseline that over the rate of the release that --against names.
 3. `SELECT *` for one key, compared with a statement that names its columns (harness/select_star.py).
+4. Reports that scan a table for one or two fields (harness/sql_scans.py). `scans_over_baseline` is their rate
+   over that of the release that --against names.
 
 For `star_over_named`, lower is better. For all other ratios, higher is.
 """
@@ -21,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 import neumann.sync
-from bench.harness import filled, indexed_sql, select_star
+from bench.harness import filled, indexed_sql, select_star, sql_scans
 from bench.harness.baseline import install, run_module
 from bench.harness.measured import Measured, Round, print_round, rate_ratio
 from bench.harness.orders import order
@@ -43,6 +45,7 @@ _FILTERS = {
 A number cannot be found without decoding every row.
 """
 _RATIOS = (
+    ("scans_over_baseline", "rate of scans for one or two fields over that of the earlier release"),
     ("indexed_filter_over_baseline", "rate of a filter with an index over that of the earlier release"),
     ("small_join_over_baseline", "rate of a small join with an index over that of the earlier release"),
     (
@@ -56,7 +59,7 @@ _RATIOS = (
 
 
 def measure(stage: Stage) -> Measured:
-    """Fill both stores once, and measure all three parts in each round.
+    """Fill both stores once, and measure all four parts in each round.
 
     `stage` has the options of the run. Figures are grouped by side: OURS is neumann, THEIRS the peer.
     """
@@ -72,7 +75,7 @@ def measure(stage: Stage) -> Measured:
 
         for number in range(1, stage.rounds + 1):
             sides = _with_indexes(stage, rows)
-            sides[OURS] |= _select_star(stage)
+            sides[OURS] |= _select_star(stage) | _scans(stage)
             for name, (field, condition) in _FILTERS.items():
                 our_rate, sqlite_rate = _filter_rates(db, peer, field, condition, rows)
                 sides[OURS][f"{name}_rows_per_s"] = our_rate
@@ -124,6 +127,17 @@ def _select_star(stage: Stage) -> dict[str, float]:
     figures = run_module(ROOT, select_star.__name__, stage.root)
     if stage.against:
         earlier = run_module(install(stage.root, stage.against).directory, select_star.__name__, stage.root)
+        figures |= {f"{stage.against}_{name}": value for name, value in earlier.items()}
+    return figures
+
+
+def _scans(stage: Stage) -> dict[str, float]:
+    """Return the rates of the scans. Those of an earlier release have its version as a prefix."""
+    figures = run_module(ROOT, sql_scans.__name__, stage.root / "scans")
+    if stage.against:
+        release = install(stage.root, stage.against).directory
+        earlier = run_module(release, sql_scans.__name__, stage.root / "scans-baseline")
+        figures["scans_over_baseline"] = figures["scans_rows_per_s"] / earlier["scans_rows_per_s"]
         figures |= {f"{stage.against}_{name}": value for name, value in earlier.items()}
     return figures
 

@@ -8,7 +8,7 @@ pytestmark = pytest.mark.integration
 
 MODULES = (
     *("aging", "indexed_sql", "large_puts", "random_puts"),
-    *("select_star", "short_run", "timed_calls", "uuid_index"),
+    *("select_star", "short_run", "sql_scans", "timed_calls", "uuid_index"),
 )
 
 
