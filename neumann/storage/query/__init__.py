@@ -33,6 +33,7 @@ Reading rows:
     virtual.py       a table for SQLite: lookups, ranges and order by the key
     planner.py       which constraints a table takes, and their cost
     prefilter.py     rules out rows before they are decoded
+    decoder.py       decodes only the fields that a statement names
     lookup.py        equalities from the indexes of `find`
     join_index.py    a temporary index for an equality join
 """

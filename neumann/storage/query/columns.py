@@ -45,6 +45,8 @@ _MSGPACK_ARRAY_32 = b"\xdd"
 _LOWER = str.maketrans(string.ascii_uppercase, string.ascii_lowercase)
 _ONLY_TEXT = frozenset({str})
 _SQL_TYPES = frozenset({str, float, bytes, type(None)})
+_to_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), check_circular=False).encode
+"""`json.dumps` would build an encoder for each cell."""
 _first_rows: WeakKeyDictionary[View, dict[tuple[str, bool], bytes | None]] = WeakKeyDictionary()
 """Caches `first_row` by table and direction. A view never changes, and a statement needs that row often."""
 
@@ -92,7 +94,7 @@ def cell(value: Any) -> SqlValue:
             f"a row has the integer {value}, which is beyond the 64 bits of SQL",
             remedy="leave that row or field out of the query; get and scan show it",
         )
-    return json.dumps(plain(value), ensure_ascii=False, separators=(",", ":"))
+    return _to_json(plain(value))
 
 
 def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> list[str]:
@@ -111,7 +113,7 @@ def hidden_fields(values: Sequence[bytes | None], columns: Collection[str]) -> l
 
 def all_have_field(values: Sequence[Any], field: str) -> bool:
     """Return whether each of the packed values is known to have this field."""
-    import msgspec  # Only typed tables need it.
+    import msgspec
 
     # Hot path: msgspec decodes no value of a field. A search for the name would be misled by nested values.
     packed_list = b"".join([_MSGPACK_ARRAY_32, len(values).to_bytes(4, "big"), *values])
