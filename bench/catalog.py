@@ -23,6 +23,7 @@ WITH_AGAINST = (
     "busy_store",
     "helpers",
     "index_memory",
+    "lock",
     "single_calls",
     "sql_filter",
     "write_amplification",

@@ -1,130 +1,130 @@
-"""Holders a second of one lock, and log entries per holder, with 1, 10 and 200 contenders.
+"""Holders a second of one lock and their cost, with 1, 10 and 200 contenders; a crowd; a killed waiter.
 
 Each *contender* has its own client, and takes and releases the lock in a loop. All run in one event loop,
-against the leader of three nodes. The peer is etcd. neumann's queue of waiters runs in the Python client.
-etcd's runs in its server, behind the JSON gateway, which is slower than gRPC. An etcd contender keeps one
-lease for the round.
+against the leader of three nodes. The peer is etcd, behind its JSON gateway, which is slower than gRPC. An
+etcd contender keeps one lease for the round. --against adds that release, with its own nodes and clients; its
+figures begin with its version.
 
 An etcd waiter watches from a revision that has passed, and the server catches such watches up every 100 ms
 (`syncWatchersLoop`). So a contender that has to wait gets about ten turns a second at most.
 
 Figures, each with the prefix of_N for N contenders:
     holders_per_s             how often the lock is taken in a second
-    median_handover_ms        the time from one holder to the next
+    median_handover_ms        the time from one holder to the next; for one contender, an uncontended lock
     server_cpu_ms_per_holder  the CPU time of all three nodes for each turn
     entries_per_holder        the Raft log entries for each turn
+    requests_per_holder       the requests of neumann's clients for each turn
 
-The ratio is neumann's `of_10_holders_per_s` over etcd's.
+Only for neumann, with the default `ttl`:
+    crowd_served              how many of 2,000 waiters, in 20 clients, have had the lock 20 s after a release
+    crowd_s                   the time until all have had it, or those 20 s
+    behind_killed_waiter_s    from a release to the next holder, if the first waiter's process was killed
+
+The main ratio is neumann's `of_10_holders_per_s` over etcd's.
 """
 
 import asyncio
 import base64
-import statistics
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
-from itertools import pairwise
-from typing import Any, NamedTuple
+from pathlib import Path
+from typing import Any
 
 import aiohttp
 
-import neumann
+from bench.harness import baseline, lock_loads
 from bench.harness.compare import both_sides
 from bench.harness.etcd import Etcd
 from bench.harness.load import LoadFailed
+from bench.harness.lock_loads import NAME, TTL_S, Contender
 from bench.harness.measured import Measured, print_round, rate_ratio
-from bench.harness.neumann import Neumann
+from bench.harness.neumann import Neumann, Released
 from bench.harness.side import Side
-from bench.harness.stage import Stage
+from bench.harness.stage import OURS, THEIRS, Stage
+from tests.support.releases import ROOT
 
 _CONTENDERS = (1, 10, 200)
-_NAME = "bench"
-_TURNS_MIN = 3
-"""Per contender. With fewer turns, many contenders would only enqueue together and drain the queue."""
-_TTL_S = 600
-"""Long enough that nothing is renewed during a round."""
-
-
-class Contender(NamedTuple):
-    """One client: how it takes the lock, and how it reads the index of the log."""
-
-    lock: Callable[[], AbstractAsyncContextManager[object]]
-    log_index: Callable[[], Awaitable[int]]
+_MORE_RATIOS = (
+    ("of_200_ratio", "  with 200 contenders"),
+    ("earlier_of_200_ratio", "  with 200 contenders, of the earlier release"),
+    ("uncontended_ratio", "as fast as the earlier release, an uncontended lock"),
+)
 
 
 def measure(stage: Stage) -> Measured:
-    """Measure both clusters in turn, with each number of contenders.
+    """Measure the clusters in turn, with each number of contenders.
 
-    `stage` has the options of the run. Figures are grouped by side: OURS is neumann, THEIRS the peer.
+    `stage` has the options of the run. Figures are grouped by side: OURS is neumann, THEIRS etcd.
     """
-    rounds: list[dict[str, dict[str, float]]] = []
-    with both_sides(stage, "lock") as sides:
-        for number in range(1, stage.rounds + 1):
-            rounds.append({side_name: {} for side_name in sides})
+    with both_sides(stage, "lock") as sides, ExitStack() as running:
+        # Each release of neumann has a prefix for its figures, a cluster, and the directory of its package.
+        releases: list[tuple[str, Neumann, Path]] = []
+        if isinstance(ours := sides.get(OURS), Neumann):
+            releases.append(("", ours, ROOT))
+            if stage.against:
+                earlier = running.enter_context(Released(stage, stage.root / "lock" / stage.against))
+                package = baseline.install(stage.root, stage.against).directory
+                releases.append((f"{stage.against}_", earlier, package))
+
+        rounds: list[dict[str, dict[str, float]]] = [
+            {name: {} for name in sides} for _ in range(stage.rounds)
+        ]
+        for number, figures in enumerate(rounds, 1):
             for count in _CONTENDERS:
-                for side_name, side in sides.items():
-                    figures = asyncio.run(contend(side, count, stage.seconds))
-                    rounds[-1][side_name] |= {f"of_{count}_{name}": value for name, value in figures.items()}
-            print_round("lock", number, stage.rounds, rounds[-1])
+                for prefix, side, package in releases:
+                    measured = _run_load(side, package, "contend", count, stage.seconds, *side.pids)
+                    figures[OURS] |= _prefixed(f"{prefix}of_{count}_", measured)
+                if THEIRS in sides:
+                    measured = asyncio.run(contend(sides[THEIRS], count, stage.seconds))
+                    figures[THEIRS] |= _prefixed(f"of_{count}_", measured)
+            _add_ratios(figures, stage.against)
+            print_round("lock", number, stage.rounds, figures)
+
+        # The crowds come last, because the earlier release stays busy with the rows of their waiters.
+        for load in ("killed", "crowd"):
+            for prefix, side, package in releases:
+                for figures in rounds:
+                    figures[OURS] |= _prefixed(prefix, _run_load(side, package, load))
 
     meaning = "against etcd, holders a second with 10 contenders"
-    return Measured("lock", meaning, tuple(rounds), rate_ratio("of_10_holders_per_s"), Etcd.name)
+    ratio = rate_ratio("of_10_holders_per_s")
+    return Measured("lock", meaning, tuple(rounds), ratio, Etcd.name, _MORE_RATIOS)
+
+
+def _run_load(side: Neumann, package: Path, load: str, *arguments: object) -> dict[str, float]:
+    return baseline.run_module(package, lock_loads.__name__, load, side.address(side.leader()), *arguments)
+
+
+def _prefixed(prefix: str, figures: dict[str, float]) -> dict[str, float]:
+    return {prefix + name: value for name, value in figures.items()}
+
+
+def _add_ratios(figures: dict[str, dict[str, float]], against: str | None) -> None:
+    """Add those of `_MORE_RATIOS` to our figures of one round for which both sides were measured."""
+    if OURS not in figures:
+        return
+
+    ours = figures[OURS]
+    if THEIRS in figures:
+        etcd_rate = figures[THEIRS]["of_200_holders_per_s"]
+        ours["of_200_ratio"] = ours["of_200_holders_per_s"] / etcd_rate
+        if against:
+            ours["earlier_of_200_ratio"] = ours[f"{against}_of_200_holders_per_s"] / etcd_rate
+    if against:
+        ours["uncontended_ratio"] = (
+            ours[f"{against}_of_1_median_handover_ms"] / ours["of_1_median_handover_ms"]
+        )
 
 
 async def contend(side: Side, count: int, seconds: float) -> dict[str, float]:
-    """Let `count` contenders compete for the lock for that many seconds, and return the figures.
-
-    Raises LoadFailed if two of them ever hold it together.
-    """
-    is_held = False
-    taken_s: list[float] = []  # the time at which each turn began
-
-    async def take_turn(contender: Contender) -> None:
-        nonlocal is_held
-        async with contender.lock():
-            if is_held:
-                raise LoadFailed(f"{side.name} gave the lock to two holders")
-            is_held = True
-            taken_s.append(time.perf_counter())
-            await asyncio.sleep(0)  # A second holder would get to run here.
-            is_held = False
-
-    async def take_turns(contender: Contender) -> int:
-        turns = 0
-        while turns < _TURNS_MIN or time.perf_counter() < start_s + seconds:
-            await take_turn(contender)
-            turns += 1
-        return turns
-
+    """Let `count` contenders in this process compete for the lock of one side, and return the figures."""
     assert isinstance(side, Neumann | Etcd)
     if isinstance(side, Neumann):
-        connect = partial(_neumann_contender, side.address(side.leader()))
+        connect = partial(lock_loads.neumann_contender, side.address(side.leader()))
     else:
         connect = partial(_etcd_contender, _leader_url(side))
-
-    async with AsyncExitStack() as stack:
-        contenders = [await stack.enter_async_context(connect()) for _ in range(count)]
-        # The first turn of each contender does not count, because it also opens a session and a connection.
-        await asyncio.gather(*map(take_turn, contenders))
-
-        first_index = await contenders[0].log_index()
-        cpu_before_s = side.cpu_seconds()
-        start_s = time.perf_counter()
-        holders = sum(await asyncio.gather(*map(take_turns, contenders)))
-        return {
-            "holders_per_s": holders / (time.perf_counter() - start_s),
-            "median_handover_ms": 1000
-            * statistics.median(later - earlier for earlier, later in pairwise(taken_s[count:])),
-            "server_cpu_ms_per_holder": (side.cpu_seconds() - cpu_before_s) * 1000 / holders,
-            "entries_per_holder": (await contenders[0].log_index() - first_index) / holders,
-        }
-
-
-@asynccontextmanager
-async def _neumann_contender(addresses: str) -> AsyncIterator[Contender]:
-    async with neumann.connect(addresses, timeout_s=60) as db:
-        yield Contender(partial(db.lock, _NAME, ttl=_TTL_S), db.index)
+    return await lock_loads.contend(connect, count, seconds, side.cpu_seconds)
 
 
 def _leader_url(side: Etcd) -> str:
@@ -143,7 +143,7 @@ async def _etcd_contender(url: str) -> AsyncIterator[Contender]:
 
     @asynccontextmanager
     async def lock() -> AsyncIterator[None]:
-        held = await post("lock/lock", name=base64.b64encode(_NAME.encode()).decode(), lease=lease)
+        held = await post("lock/lock", name=base64.b64encode(NAME.encode()).decode(), lease=lease)
         yield
         await post("lock/unlock", key=held["key"])
 
@@ -151,5 +151,5 @@ async def _etcd_contender(url: str) -> AsyncIterator[Contender]:
         return int((await post("maintenance/status"))["raftIndex"])
 
     async with aiohttp.ClientSession(url) as session:
-        lease = (await post("lease/grant", TTL=_TTL_S))["ID"]
+        lease = (await post("lease/grant", TTL=TTL_S))["ID"]
         yield Contender(lock, index)

@@ -76,6 +76,11 @@ class Neumann(Server):
     def node_ids(self) -> list[str]:
         return [member.id for member in self._cluster.members]
 
+    @property
+    def pids(self) -> list[int]:
+        """The process ids of the running nodes."""
+        return [member.process.pid for member in self._cluster.members if member.process]
+
     def address(self, node_id: str) -> str:
         """Return the address at which a member listens for RPC."""
         return self._cluster[node_id].address

@@ -1,6 +1,9 @@
 """Lets a test observe, delay or replace the calls that a store makes to its transport."""
 
+import threading
 from functools import partial
+
+from neumann.client.locks.turns import Turns
 
 
 def intercept(db, name, replacement):
@@ -22,3 +25,17 @@ def intercept(db, name, replacement):
         return replacement(real, *params) if method == name else real(*params)
 
     transport.request = request
+
+
+def notice_lock_waiter(monkeypatch):
+    """Return an event that is set once a waiter of any store in this process has its place in a line."""
+    is_waiting = threading.Event()
+    request = Turns._request
+
+    def note_and_request(turns, wait_s):
+        if turns._place is not None:
+            is_waiting.set()
+        return request(turns, wait_s)
+
+    monkeypatch.setattr(Turns, "_request", note_and_request)
+    return is_waiting

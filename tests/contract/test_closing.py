@@ -10,6 +10,7 @@ from contextlib import ExitStack
 import pytest
 
 from neumann.errors import LockLost, Unavailable
+from tests.client.intercepting import notice_lock_waiter
 from tests.contract import covers
 from tests.contract.background import WAIT_S, in_background
 from tests.support.polling import wait_until
@@ -80,16 +81,14 @@ def test_close_ends_the_wait_for_a_job(open_handle, name):
 
 
 @pytest.mark.parametrize("method", ["lock", "lead"])
-def test_close_ends_the_wait_for_a_lock(open_handle, name, method):
+def test_close_ends_the_wait_for_a_lock(open_handle, name, method, monkeypatch):
     handle = open_handle()
-    holder_revision = handle.put("locks", name, "another holder")
+    handle.put("locks", name, "another holder")
+    is_waiting = notice_lock_waiter(monkeypatch)
     calls = {"lock": lambda: enter_and_leave(handle.lock(name)), "lead": lambda: handle.lead(name, id)}
 
     outcome = in_background(calls[method])
-    wait_until(
-        lambda: any(row.revision > holder_revision for row in handle.scan("neumann_lock_queue")),
-        "the call waits for the lock",
-    )
+    wait_until(is_waiting.is_set, "the call waits for the lock")
 
     handle.close()
     assert isinstance(outcome.exception(WAIT_S), Unavailable)

@@ -13,6 +13,7 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import InUse, NeumannError, StorageFailed, TooLarge, Unavailable
+from tests.client.intercepting import notice_lock_waiter
 from tests.embedded.driving import run_program
 from tests.support.apps import is_running
 from tests.support.polling import wait_until
@@ -201,12 +202,12 @@ def test_a_shared_store_that_has_lost_its_directory_does_not_wait_to_lead(tmp_pa
         db.close()
 
 
-def test_closing_a_handle_ends_its_wait_for_a_lock(tmp_path):
+def test_closing_a_handle_ends_its_wait_for_a_lock(tmp_path, monkeypatch):
     with ThreadPoolExecutor() as pool, neumann.sync.open(tmp_path) as holder, holder.lock("job"):
         waiter = neumann.sync.open(tmp_path)
-        before = holder.index()
+        is_waiting = notice_lock_waiter(monkeypatch)
         waiting = pool.submit(waiter.lead, "job", id)
-        wait_until(lambda: holder.index() > before, "the waiter has queued for the lock")
+        wait_until(is_waiting.is_set, "the waiter has queued for the lock")
 
         waiter.close()
         assert isinstance(waiting.exception(60), Unavailable)

@@ -7,7 +7,7 @@ from tests.support.releases import LAST, check_out, run_in
 pytestmark = pytest.mark.integration
 
 MODULES = (
-    *("aging", "indexed_sql", "large_puts", "random_puts"),
+    *("aging", "indexed_sql", "large_puts", "lock_loads", "random_puts"),
     *("select_star", "short_run", "sql_scans", "timed_calls", "uuid_index"),
 )
 

@@ -1,7 +1,7 @@
 """Locks: `async with db.lock("nightly", ttl=10) as held: ...`.
 
 A lock is an expiring row in the table `locks`, held by the client that wrote it while it was absent
-(lock_queue.py). The revision of that write is the fencing token. The holder renews the expiry and leaves the
+(contender.py). The revision of that write is the fencing token. The holder renews the expiry and leaves the
 row unchanged (lease.py).
 """
 
@@ -13,9 +13,9 @@ from typing import Any
 
 from neumann.client import arguments
 from neumann.client.lifetime import Lifetime, store_closed
+from neumann.client.locks.contender import Contender, retry_cleanup
 from neumann.client.locks.held import Held, LiveHeld, row_is_gone
 from neumann.client.locks.lease import CLEANUP_S, TTL_S_MIN, Lease
-from neumann.client.locks.lock_queue import Contender, retry_cleanup
 from neumann.client.rows import batch_of, revision_of
 from neumann.client.transport import Transport
 from neumann.env.identity import process_id
@@ -62,7 +62,7 @@ class Lock:
         """Wait for the lock and start renewing it. After an exception, nothing is held."""
         with self._transport.lifetime().waiting():
             try:
-                # A `wait_s` of 0 needs no timeout, because `_contend` then does not join the queue.
+                # A `wait_s` of 0 needs no timeout, because `_contend` then does not wait in the line.
                 async with asyncio.timeout(self._wait_s or None) as limit:
                     self.lease = await self._contend()
             except TimeoutError:
@@ -129,7 +129,7 @@ class Lock:
             await self._withdraw(contender)
 
     async def _withdraw(self, contender: Contender) -> None:
-        """Undo the contender's writes in the background, and wait briefly for that."""
+        """Withdraw the contender in the background, and wait briefly for that."""
         await asyncio.wait([self._context.background.spawn(contender.withdraw())], timeout=CLEANUP_S)
 
     async def _delete(self, lease: Lease, was_gone: asyncio.Future[bool]) -> None:

@@ -7,6 +7,7 @@ views.py         pinned views, on which transactions run after a conflict; pinne
 exports.py       several tables from one state, for `export`
 watching.py      watches
 offers.py        offers each due job to one worker at a time; queue_head.py has a queue's first keys
+lock_turns.py    calls one waiter of a lock at a time; lock_line.py has a lock's waiters
 job_counter.py   counts the jobs of each queue
 row_gauge.py     the row count in /metrics
 log_reads.py     the log for wal-receive, and its restore points

@@ -111,7 +111,7 @@ class Watching:
             return self._recent_changes(timeline).read(table, prefix, through)
 
         # Replies take turns, and include the changes that arrive in the meantime. But a delete of exactly the
-        # watched key is what a lock's waiter needs, and there is nothing to batch with it.
+        # watched key may free a lock for the watcher, and there is nothing to batch with it.
         if changes[-1].key == prefix and changes[-1].value is None:
             return Page(changes, through)
         await recent.turn()

@@ -324,12 +324,12 @@ MUTATIONS = (
         tests=(LOCK_TESTS + "test_a_lease_counts_from_the_request",),
     ),
     Mutation(
-        "a waiter watches from now, not from before it read the lock",
-        module="neumann.client.locks.lock_queue",
-        function="Contender._is_deleted",
-        old="        try:\n",
-        new="        self._since = await newest_index(self._transport)\n        try:\n",
-        tests=(LOCK_TESTS + "test_a_release_just_before_the_watch_wakes_the_waiter",),
+        "a deposed leader reports that a lock is held without a read barrier",
+        module="neumann.node.reads.lock_turns",
+        function="LockTurns._wait",
+        old="await self._reads.barrier()",
+        new="pass",
+        tests=(LOCK_TESTS + "test_a_deposed_leader_does_not_report_a_released_lock_as_held",),
     ),
     Mutation(
         "a node reports that no job is due without a read barrier",

@@ -47,7 +47,7 @@ def test_a_short_run(tmp_path: Path) -> None:
     """Bug 37: split brain and total loss appeared as soon as real processes were killed and cut off."""
     report = run_soak(tmp_path, "--minutes", "0.15", timeout_s=270)
 
-    for kind in ("kills", "partitions", "pauses", "full_disks", "acknowledged", "gets"):
+    for kind in ("kills", "partitions", "pauses", "full_disks", "acknowledged", "gets", "lock_holders"):
         assert report[kind] > 0, kind
     assert report["lost_writes"] == 0
     assert report["non_linearizable_keys"] == 0

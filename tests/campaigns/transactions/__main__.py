@@ -1,4 +1,4 @@
-"""The command line of the simulation of transactions and queues. It exits with 1 if any seed fails.
+"""The command line of the simulation of transactions, queues and locks. It exits with 1 if any seed fails.
 
 Usage: scripts/campaign sim-transactions --seeds 0..299
 """
@@ -9,19 +9,20 @@ import time
 
 from tests.campaigns.seeds import add_seeds_option
 from tests.campaigns.sim.campaign import Outcome, Summary
-from tests.campaigns.transactions import queue_scenario, scenario
+from tests.campaigns.transactions import lock_scenario, queue_scenario, scenario
 from tests.support.environment import isolate
 
-SCENARIOS = {"transactions": scenario.run, "queues": queue_scenario.run}
+SCENARIOS = {"transactions": scenario.run, "queues": queue_scenario.run, "locks": lock_scenario.run}
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
-        prog="scripts/campaign sim-transactions", description="Simulate transactions, queues and counters."
+        prog="scripts/campaign sim-transactions",
+        description="Simulate transactions, queues, locks and counters.",
     )
     add_seeds_option(parser, "0..299")
     parser.add_argument("--trace", action="store_true", help="print the whole trace of each seed")
-    parser.add_argument("--only", choices=SCENARIOS, help="run one of the two scenarios")
+    parser.add_argument("--only", choices=SCENARIOS, help="run one of the scenarios")
     arguments = parser.parse_args()
 
     names = [arguments.only] if arguments.only else SCENARIOS

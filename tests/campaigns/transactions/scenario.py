@@ -69,7 +69,12 @@ def run(seed: int, *, keep_trace: bool = False) -> Report:
 
 
 def run_script(
-    name: str, script: Callable[[World], Coroutine], events: Sequence[str], seed: int, keep_trace: bool
+    name: str,
+    script: Callable[[World], Coroutine],
+    events: Sequence[str],
+    seed: int,
+    keep_trace: bool,
+    configure: Callable[..., Config] = configure,
 ) -> Report:
     """Run one seed. Raises the error that broke the run, with the command that repeats it as a note."""
     world = World(f"{name}/{seed}", keep_trace=keep_trace, configure=configure)

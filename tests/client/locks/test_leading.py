@@ -16,6 +16,7 @@ import neumann
 import neumann.sync
 from neumann import Put
 from neumann.errors import LockLost, Unavailable
+from tests.client.intercepting import notice_lock_waiter
 
 
 @pytest.fixture(scope="module", params=[False, True], ids=["in-process", "shared"])
@@ -24,7 +25,8 @@ def db(request, tmp_path_factory):
         yield store
 
 
-async def test_another_instance_leads_when_the_leader_fails(tmp_path):
+async def test_another_instance_leads_when_the_leader_fails(tmp_path, monkeypatch):
+    is_waiting = notice_lock_waiter(monkeypatch)
     started = asyncio.Queue()
     failing = asyncio.Event()
 
@@ -37,11 +39,11 @@ async def test_another_instance_leads_when_the_leader_fails(tmp_path):
         return held
 
     async with neumann.open(tmp_path) as db:
-        # The first instance leads, and the second waits in the lock's queue.
+        # The first instance leads, and the second waits in the lock's line.
         leader = asyncio.create_task(db.lead("boss", first))
         held = await started.get()
         follower = asyncio.create_task(db.lead("boss", second))
-        while "neumann_lock_queue" not in await db.tables():
+        while not is_waiting.is_set():
             await asyncio.sleep(0.01)
         assert not follower.done()
         assert not held.is_lost

@@ -1,7 +1,7 @@
 """Locks with real nodes, sockets, threads and forks. test_locks_simulated.py has the races and the leases.
 
-`db.lock(name, ttl)` holds a row in the table "locks", and renews its lease of `ttl` seconds. Waiters queue
-with a ticket row. Leaving the block raises LockLost if the lease has ended or the row was deleted.
+`db.lock(name, ttl)` holds a row in the table "locks", and renews its lease of `ttl` seconds. The leader keeps
+the waiters in a line. Leaving the block raises LockLost if the lease has ended or the row was deleted.
 """
 
 import asyncio
@@ -16,10 +16,13 @@ import pytest
 
 import neumann
 import neumann.sync
-from neumann.errors import BadInput, LockLost, LockTimeout
+from neumann.errors import BadInput, LockLost, LockTimeout, OutcomeUnknown
 from neumann.format import command
+from neumann.node.reads import lock_line
+from tests.client.intercepting import notice_lock_waiter
 from tests.support.cluster import Cluster
 from tests.support.nodes import config_of, one_node
+from tests.support.polling import until
 
 
 @pytest.fixture(scope="module")
@@ -31,8 +34,14 @@ def cluster(tmp_path_factory):
         yield running
 
 
+@pytest.fixture
+def endless_turns(monkeypatch):
+    """Keep a node in this process from passing over a slow waiter, even if the machine stalls."""
+    monkeypatch.setattr(lock_line, "ABSENT_S", 600.0)
+
+
 @pytest.mark.integration
-async def test_a_burst_of_waiters_is_served_in_order_with_few_entries(tmp_path):
+async def test_a_burst_of_waiters_is_served_in_order_with_few_entries(tmp_path, endless_turns):
     async with one_node(config_of(tmp_path)) as node, neumann.connect(node.config.node.listen) as db:
         served = []
 
@@ -44,7 +53,7 @@ async def test_a_burst_of_waiters_is_served_in_order_with_few_entries(tmp_path):
         await asyncio.gather(*map(work, range(100)))
 
         assert served == list(range(100))
-        assert await db.index() - index_before <= 4 * 100 + 10  # at most four log entries for each waiter
+        assert await db.index() - index_before <= 2 * 100 + 10  # two log entries for each waiter
         assert await db.tables() == []
 
 
@@ -163,13 +172,13 @@ def test_the_sync_store_keeps_the_same_rules(tmp_path):
             raise ZeroDivisionError
 
 
-def test_an_interrupted_sync_wait_leaves_the_queue(tmp_path):
+def test_an_interrupted_sync_wait_leaves_the_line(tmp_path, monkeypatch, endless_turns):
     with neumann.sync.open(str(tmp_path)) as db:
-        tickets = db.watch(command.LOCK_QUEUE_TABLE)
+        is_waiting = notice_lock_waiter(monkeypatch)
 
         def interrupt():
-            # Act like Ctrl-C as soon as the waiter has its ticket.
-            next(tickets)
+            # Act like Ctrl-C as soon as the waiter has its place.
+            is_waiting.wait()
             signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
 
         previous_handler = signal.signal(signal.SIGUSR1, signal.default_int_handler)
@@ -185,7 +194,42 @@ def test_an_interrupted_sync_wait_leaves_the_queue(tmp_path):
             signal.signal(signal.SIGUSR1, previous_handler)
 
         with db.lock("job", wait_s=60):
-            assert not list(db.scan(command.LOCK_QUEUE_TABLE))
+            pass
+
+
+async def test_a_waiter_whose_connection_ends_leaves_the_line(tmp_path, endless_turns):
+    async with one_node(config_of(tmp_path)) as node, neumann.connect(node.config.node.listen) as db:
+        async with db.lock("job"), neumann.connect(node.config.node.listen) as dying:
+            link = await dying.transport._here().link()
+            waiting = link.call("turn", ("job", 7, (0, 0), 60))
+            await link.call("tables", (False,))  # The node has begun the earlier request too.
+            link.close()
+            with pytest.raises(OutcomeUnknown):
+                await waiting
+            await until(lambda: not node.lock_turns._lines)
+
+        async with db.lock("job", wait_s=0):
+            pass
+
+
+async def test_a_released_lock_is_free_at_once_after_its_tombstone_is_flushed(tmp_path, endless_turns):
+    """The leader must still see that the last holder has used its turn."""
+    async with neumann.open(str(tmp_path)) as db:
+        async with db.lock("job"):
+            pass
+        await db.compact()
+
+        async with db.lock("job", wait_s=0):
+            pass
+
+
+@pytest.mark.parametrize(
+    "params", [("job", 1, None), ("job", 1, (1,), 1), ("job", 1, None, -1), ("job", 1, None, float("nan"))]
+)
+async def test_an_invalid_request_for_a_turn_is_refused(tmp_path, params):
+    async with neumann.open(str(tmp_path)) as db:
+        with pytest.raises(BadInput):
+            await db.node.call("turn", params)
 
 
 @pytest.mark.parametrize(
@@ -206,11 +250,24 @@ async def test_waiters_poll_when_the_node_refuses_more_watchers(tmp_path):
         served = []
 
         async def work(number):
-            async with db.lock("job", ttl=3):
+            async with db.lock("job", ttl=600):
                 served.append(number)
 
         # Occupy the node's only slot for a watcher.
         with node.watching.calls.take():
             await asyncio.gather(*map(work, range(3)))
 
-        assert served == [0, 1, 2]
+        assert sorted(served) == [0, 1, 2]
+
+
+async def test_the_limit_on_watchers_spares_the_waiters_of_an_in_process_store(tmp_path, endless_turns):
+    async with neumann.open(str(tmp_path), watchers_max=1) as db:
+        served = []
+
+        async def work(number):
+            async with db.lock("job", ttl=600):
+                served.append(number)
+
+        await asyncio.gather(*map(work, range(20)))
+
+        assert served == list(range(20))

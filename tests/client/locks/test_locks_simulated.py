@@ -1,23 +1,26 @@
 """Locks on a simulated cluster, where virtual time makes leases and races exact.
 
-A held lock is a row in LOCK_TABLE that expires unless its holder renews it. Each waiter has a *ticket* row in
-LOCK_QUEUE_TABLE. Renewals and releases are sent by the transport's `commit_urgently`.
+A held lock is a row in LOCK_TABLE that expires unless its holder renews it. A waiter asks the leader for
+its `turn` to write that row. Renewals and releases are sent by the transport's `commit_urgently`.
 
-In each test, `connect()` returns a new client. `intercept(db, name, replacement)` routes that client's calls
-of a transport method through `replacement(real, *arguments)`.
+In each test, `connect()` returns a new client of any node, and `connect.world` is the cluster.
+`intercept(db, name, replacement)` routes a client's calls of a transport method or an RPC method through
+`replacement(real, *arguments)`.
 """
 
 import asyncio
 import functools
+import hashlib
 import inspect
 import itertools
 
 import pytest
 
 from neumann.client import Store
-from neumann.errors import LockLost, LockTimeout, OutcomeUnknown, Paused
+from neumann.errors import BadInput, Forbidden, LockLost, LockTimeout, OutcomeUnknown, Paused, Unavailable
 from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE, LOCK_QUEUE_TABLE, LOCK_TABLE
+from neumann.node.reads.lock_line import ABSENT_S
 from tests.client.intercepting import intercept
 from tests.sim.cancelling import cancel_at
 from tests.sim.coordinating import SimStore
@@ -30,6 +33,18 @@ LONG_S = 600.0
 """A lease that outlasts any test."""
 
 
+class Connector:
+    """Creates the clients of a simulated cluster."""
+
+    def __init__(self, world):
+        self.world = world
+
+    def __call__(self, machine=None):
+        """Return a client of this machine, or of any."""
+        setting = self.world._setting()
+        return SimStore(setting._replace(addresses=[machine.address]) if machine else setting)
+
+
 def simulated(script):
     """Turn a coroutine into a test on a new simulated cluster. Its first parameter gets `connect`."""
 
@@ -38,7 +53,7 @@ def simulated(script):
 
         async def main():
             await form(world)
-            await script(lambda: SimStore(world._setting()), **parameters)
+            await script(Connector(world), **parameters)
 
         with world:
             world.loop.run(main(), limit_s=400)
@@ -62,8 +77,8 @@ async def keys(db: Store, *tables):
 
 
 async def leftovers(db: Store):
-    """Return the keys of all remaining locks, tickets and expiry records."""
-    return await keys(db, LOCK_TABLE, LOCK_QUEUE_TABLE, EXPIRY_TABLE)
+    """Return the keys of all remaining locks and expiry records."""
+    return await keys(db, LOCK_TABLE, EXPIRY_TABLE)
 
 
 async def hold(db: Store, seconds=0.0, ttl=LONG_S, served=None, label=None):
@@ -75,7 +90,7 @@ async def hold(db: Store, seconds=0.0, ttl=LONG_S, served=None, label=None):
 
 
 async def queue_up(work):
-    """Start a task, and give it time to acquire the lock or join the queue."""
+    """Start a task, and give it time to acquire the lock or join the line."""
     task = asyncio.create_task(work)
     await asyncio.sleep(0.2)
     return task
@@ -96,77 +111,79 @@ def kill(db):
 @pytest.mark.parametrize("count", [5, 40])
 @simulated
 async def test_waiters_are_served_in_order_at_constant_cost(connect, count):
+    """Bug: a holder cost four log entries, because the waiters were rows."""
     db = connect()
     served = []
-    reads = []
+    requests = []
 
-    async def count_read(real, *arguments, **keywords):
-        reads.append(arguments)
-        return await real(*arguments, **keywords)
+    async def count_request(real, *arguments):
+        requests.append(arguments)
+        return await real(*arguments)
 
+    index_before = await db.index()
     async with db.lock("job", ttl=LONG_S):
         waiters = []
         for number in range(count):
             waiter = connect()
-            intercept(waiter, "read", count_read)
+            intercept(waiter, "request", count_request)
             waiters.append(await queue_up(hold(waiter, served=served, label=number)))
-        index_before = await db.index()
-        reads.clear()
+        requests.clear()
     await asyncio.gather(*waiters)
 
     assert served == list(range(count))
-    # Two entries for each waiter. Its failed attempt and its ticket were written before the count began.
-    assert await db.index() - index_before <= 2 * count + 5
-    assert len(reads) <= 4 * count
+    assert await db.index() - index_before <= 2 * (count + 1) + 5  # The leader adds a few markers.
+    assert len(requests) <= count  # Some renew their long poll.
     assert not await leftovers(db)
 
 
+@pytest.mark.parametrize(
+    "refusal",
+    [None, BadInput("no such method"), Forbidden("no such method", detail={"role": "operate"})],
+    ids=["this release", "an older node", "an older node with tokens"],
+)
 @simulated
-async def test_waiting_costs_no_scans(connect):
-    """Bug: when every waiter scanned at every poll, 1,500 of them stopped the queue."""
-    waiters = connect()
-    scans = []
+async def test_a_standby_writes_nothing(connect, refusal):
+    standby = connect()
+    writes = []
 
-    async def count_scan(real, *arguments):
-        scans.append(arguments)
-        return await real(*arguments)
+    async def note_write(real, write):
+        writes.append(write)
+        return await real(write)
 
-    intercept(waiters, "scan", count_scan)
-    await asyncio.gather(*[await queue_up(hold(waiters, 5.0, ttl=10)) for _ in range(10)])
+    async def refuse(real, *params):
+        raise refusal
 
-    assert len(scans) <= 6 * 10  # at most six for each waiter
+    intercept(standby, "commit", note_write)
+    if refusal:
+        intercept(standby, "turn", refuse)
+
+    async with connect().lock("job", ttl=LONG_S):
+        waiting = await queue_up(hold(standby, ttl=1))
+        await asyncio.sleep(10)
+        with pytest.raises(LockTimeout):
+            async with standby.lock("job", wait_s=0):
+                pytest.fail("two holders")
+        assert not writes
+
+    await asyncio.wait_for(waiting, 5)
+    assert len(writes) == 2
 
 
-@pytest.mark.parametrize("shows_the_lock", [True, False])
 @simulated
-async def test_an_outdated_stale_read_does_not_mislead_the_first_waiter(connect, shows_the_lock):
-    """A lagging node may still have the released lock, or not even the waiter's ticket."""
+async def test_more_waiters_than_watchers_are_all_served(connect):
+    """Bug: above `watchers_max`, each handover took seconds."""
     db = connect()
-    waiter = connect()
-    stale_reads = []
-
-    async def read(real, table, key, stale):
-        if not stale:
-            return await real(table, key, stale)
-        stale_reads.append(key)
-        return lock_row if shows_the_lock else None
-
-    async def scan(real, table, *arguments):
-        *_, stale = arguments
-        is_outdated = stale and not shows_the_lock
-        return await real("empty" if is_outdated else table, *arguments)
-
-    intercept(waiter, "read", read)
-    intercept(waiter, "scan", scan)
+    served = []
+    count = 20
+    _, leader = connect.world.leading().running
+    leader.watching.calls._limit = 2
 
     async with db.lock("job", ttl=LONG_S):
-        lock_row = await db.transport.read(LOCK_TABLE, "job", False)
-        waiting = await queue_up(hold(waiter))
-        assert not stale_reads
+        waiters = [asyncio.create_task(hold(db, served=served)) for _ in range(count)]
+        await asyncio.sleep(5)
 
-    await asyncio.wait_for(waiting, 1.0)
-    assert stale_reads == ["job"]
-    assert not await leftovers(db)
+    await asyncio.wait_for(asyncio.gather(*waiters), 10)
+    assert len(served) == count
 
 
 @simulated
@@ -196,9 +213,12 @@ async def test_an_uncontended_lock_takes_one_entry_also_after_contention(connect
 
 @simulated
 async def test_a_client_of_the_previous_release_excludes_and_its_delete_admits(connect):
-    """Such a client knows no queue: it only creates and deletes the lock's row."""
+    """Such a client asks for no turn, and its waiters may have left rows."""
     old_client = connect()
     served = []
+    prefix = hashlib.sha256(b"job").hexdigest()[:32]
+    for key in (f"{prefix}/{1:020}", f"{prefix}/~"):
+        await old_client.put(LOCK_QUEUE_TABLE, key, "job", expires_in=LONG_S)
     await old_client.put(LOCK_TABLE, "job", {}, if_absent=True, expires_in=LONG_S)
     waiter = await queue_up(hold(connect(), served=served))
     await asyncio.sleep(20)
@@ -209,53 +229,131 @@ async def test_a_client_of_the_previous_release_excludes_and_its_delete_admits(c
 
 
 @simulated
-async def test_a_release_just_before_the_watch_wakes_the_waiter(connect):
+async def test_a_waiter_that_loses_its_turn_to_such_a_client_stays_first(connect):
     db = connect()
-    waiter = connect()
-    released = []
+    first = connect()
+    served = []
+
+    async def let_another_client_win(real, write):
+        del first.transport.commit  # Only the first commit is affected.
+        await db.put(LOCK_TABLE, "job", {}, if_absent=True, expires_in=2)
+        return await real(write)
+
+    intercept(first, "commit", let_another_client_win)
+    async with db.lock("job", ttl=LONG_S):
+        waiters = [await queue_up(hold(first, served=served, label="a"))]
+        waiters.append(await queue_up(hold(connect(), served=served, label="b")))
+
+    await asyncio.gather(*waiters)
+    assert served == list("ab")
+
+
+@simulated
+async def test_a_release_between_two_requests_is_kept_for_the_first_waiter(connect):
+    db = connect()
+    first = connect()
+    served = []
+    others = []
     await db.put(LOCK_TABLE, "job", {})
 
-    async def release_first(real, *arguments):
-        if not released:
-            released.append(await db.delete(LOCK_TABLE, "job"))
-        return await real(*arguments)
+    async def release_before_the_long_poll(real, name, ticket, place, wait_s):
+        if place and not others:
+            await db.delete(LOCK_TABLE, "job")
+            others.append(await queue_up(hold(connect(), served=served, label="b")))
+        return await real(name, ticket, place, wait_s)
 
-    intercept(waiter, "watch", release_first)
-    await asyncio.wait_for(hold(waiter), 1.0)
-    assert released
+    intercept(first, "turn", release_before_the_long_poll)
+    await asyncio.wait_for(hold(first, served=served, label="a"), ABSENT_S)
+    await asyncio.gather(*others)
+
+    assert served == list("ab")
 
 
-@pytest.mark.parametrize(("ttl", "delay_s_max"), [(1.0, 2.0), (LONG_S, 15.0)])
 @simulated
-async def test_a_dead_waiter_delays_the_queue_only_briefly(connect, ttl, delay_s_max):
+async def test_a_request_that_is_resent_gets_its_turn_again(connect):
+    db = connect()
+
+    async def send_twice(real, *params):
+        await real(*params)
+        return await real(*params)
+
+    intercept(db, "turn", send_twice)
+    async with db.lock("job", wait_s=0):
+        pass
+
+
+@simulated
+async def test_a_dead_waiter_delays_the_line_only_briefly(connect):
+    """Bug: the next waiter had to wait for several seconds."""
     dead = connect()
     served = []
     async with connect().lock("job", ttl=LONG_S):
-        await queue_up(hold(dead, ttl=ttl))
+        await queue_up(hold(dead))
         waiters = [await queue_up(hold(connect(), served=served, label=label)) for label in "abc"]
         kill(dead)
 
-    await asyncio.wait_for(asyncio.gather(*waiters), delay_s_max)
+    await asyncio.wait_for(asyncio.gather(*waiters), 1.0)
     assert served == list("abc")
 
 
 @simulated
-async def test_waiters_keep_their_order_for_many_leases_and_when_one_leaves(connect):
+async def test_waiters_keep_their_order_when_one_leaves_and_one_is_suspended(connect):
     db = connect()
+    suspended = connect()
     served = []
+
+    async def respond_late_once(real, *params):
+        del suspended.transport.request
+        response = await real(*params)
+        await asyncio.sleep(4 * ABSENT_S)  # The leader drops this waiter.
+        return response
+
+    intercept(suspended, "turn", respond_late_once)
     async with db.lock("job", ttl=1):
-        waiters = [await queue_up(hold(connect(), ttl=1, served=served, label=label)) for label in "abcd"]
-        await asyncio.sleep(3)
-
-        # "b" gives up, and the first ticket is deleted. Its owner writes it again.
+        clients = {"a": suspended, "b": connect(), "c": connect(), "d": connect()}
+        waiters = [await queue_up(hold(clients[label], served=served, label=label)) for label in "abcd"]
         waiters.pop(1).cancel()
-        tickets = await keys(db, LOCK_QUEUE_TABLE)
-        await db.delete(LOCK_QUEUE_TABLE, tickets[0])
         await asyncio.sleep(3)
 
-    await asyncio.gather(*waiters)
+    await asyncio.wait_for(asyncio.gather(*waiters), ABSENT_S)
     assert served == list("acd")
     assert not await leftovers(db)
+
+
+@simulated
+async def test_waiters_move_to_a_new_leader_with_their_places(connect):
+    world = connect.world
+    old_leader = world.leading()
+    successor = next(machine for machine in world.machines if machine is not old_leader)
+    served = []
+
+    async with connect().lock("job", ttl=LONG_S):
+        waiters = [
+            await queue_up(hold(connect(machine), served=served, label=number))
+            for number, machine in enumerate(world.machines * 2)
+        ]
+        process, node = old_leader.running
+        await process.call(node.leader_transfer(successor.name))
+        await asyncio.sleep(1)
+        assert not node.lock_turns._lines
+
+    await asyncio.wait_for(asyncio.gather(*waiters), ABSENT_S)
+    assert served == list(range(len(waiters)))
+
+
+@simulated
+async def test_a_deposed_leader_does_not_report_a_released_lock_as_held(connect):
+    world = connect.world
+    deposed = world.leading()
+    others = [machine for machine in world.machines if machine is not deposed]
+    await connect().put(LOCK_TABLE, "job", {})
+    await world.until(world.is_converged, 10, "all replicas equal")
+    process, node = deposed.running
+
+    # The leader is cut off, and still believes that it leads. It cannot tell whether the lock is held.
+    world.network.isolate(deposed.name, [other.name for other in others])
+    with pytest.raises(Unavailable):
+        await process.call(node.call("turn", ("job", 7, None, 0)))
 
 
 @pytest.mark.parametrize("wait_s", [0, 2.0])
@@ -268,7 +366,10 @@ async def test_wait_s_bounds_the_wait(connect, wait_s):
             async with connect().lock("job", ttl=LONG_S, wait_s=wait_s):
                 pytest.fail("two holders")
         assert wait_s <= now() - began_s < wait_s + 0.5
-        assert not await keys(db, LOCK_QUEUE_TABLE)
+
+    # The waiter has left the line.
+    async with db.lock("job", wait_s=0):
+        pass
 
 
 # --- cancellation --------------------------------------------------------------------------------
@@ -290,11 +391,13 @@ async def test_a_cancellation_at_any_await_leaves_nothing_behind(connect, ahead,
         await asyncio.wait_for(asyncio.gather(*others), 2.0)
         await asyncio.sleep(0.3)
         assert not await leftovers(db), f"after a cancellation at await {await_number}"
+        async with db.lock("job", wait_s=0):  # No turn is left open either.
+            pass
         if not was_cancelled:
             break
 
     # The loop has really covered several awaits.
-    assert await_number >= 3 + 3 * ahead
+    assert await_number >= 4 + min(ahead, 1)
 
 
 @simulated
