@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Sequence
 from functools import partial
 
+from neumann.config import Config, WalConfig
 from neumann.env import Disk
 from neumann.env.files import is_full, read_file, write_durable
 from neumann.env.loggers import get_logger
@@ -29,9 +30,9 @@ log = get_logger("neumann.replica.watch_history")
 
 
 def read_skipped(
-    disk: Disk, paths: Paths, manifest: Manifest, headers: Sequence[FrameHeader], bytes_max: int
+    disk: Disk, paths: Paths, manifest: Manifest, headers: Sequence[FrameHeader], config: Config
 ) -> Skipped:
-    """Read which entries were skipped in the newest `bytes_max` of the log up to the manifest.
+    """Read which entries were skipped in the newest `watch_bytes_max` of the log up to the manifest.
 
     `headers` are those of the log's frames, oldest first. The result covers no entry if the file is missing
     or corrupt, or does not match the manifest.
@@ -50,14 +51,24 @@ def read_skipped(
     if saved.timeline != str(manifest.history.timeline) or not saved.after <= end <= saved.through:
         return nothing_known
 
-    # Extend the range backwards by whole frames, as far as the file and `bytes_max` allow.
+    # The log is kept for this range. Frames without data take no memory, but need a limit too: a program that
+    # only reads adds some in each run, and could otherwise never drop any log.
+    bytes_left = config.limits.watch_bytes_max
+    other_frames_left = max(config.wal.retain_entries, WalConfig().retain_entries)
+
+    # Extend the range backwards by whole frames, as far as the file and both limits allow.
     after = end
     for header in reversed(headers):
-        if header.first_index <= saved.after or bytes_max <= 0:
+        if header.first_index <= saved.after or bytes_left <= 0 or not other_frames_left:
             break
-        if header.last_index <= end:
-            after = header.first_index - 1
-            bytes_max -= bytes_in_memory(header) if header.kind is Kind.DATA else 0
+        if header.last_index > end:
+            continue
+
+        after = header.first_index - 1
+        if header.kind is Kind.DATA:
+            bytes_left -= bytes_in_memory(header)
+        else:
+            other_frames_left -= 1
     return Skipped(saved.timeline, after, end, saved.flags[after - saved.after : end - saved.after])
 
 

@@ -7,12 +7,16 @@ such as those with a failed condition. So each snapshot lists them in the file r
 import asyncio
 import shutil
 from contextlib import aclosing
+from functools import partial
 
 import pytest
 
 import neumann
+from neumann.config import WalConfig
 from neumann.errors import Compacted, ConditionFailed, Paused
 from neumann.format import command
+from neumann.node.replica.changes import watch_history
+from neumann.node.replica.files import log_retention
 
 pytestmark = pytest.mark.integration
 
@@ -135,6 +139,24 @@ async def test_history_and_log_stay_bounded_when_every_run_is_short(tmp_path):
         assert [revision for *_, revision in await history(db, revisions[-18])] == revisions[-17:]
         with pytest.raises(Compacted):
             await history(db, revisions[-30])
+
+
+async def test_runs_that_only_read_do_not_keep_the_log_forever(tmp_path, monkeypatch):
+    """Bug: their entries did not count against any limit of the watch history, which keeps the log."""
+    retain_entries = 4
+    default = partial(WalConfig, retain_entries=retain_entries)
+    monkeypatch.setattr(watch_history, "WalConfig", default)
+    monkeypatch.setattr(log_retention, "WalConfig", default)
+    async with neumann.open(tmp_path, retain_entries=retain_entries) as db:
+        revision = await db.put("t", "k", 1)
+
+    # Each run adds at least two entries: one at its start, and the snapshot's marker.
+    for _ in range(retain_entries):
+        async with neumann.open(tmp_path, retain_entries=retain_entries) as db:
+            await db.snapshot()
+            dropped_through = db.node.replica.wal.base.index
+
+    assert dropped_through >= revision
 
 
 async def test_the_log_is_kept_for_watches_beyond_retain_entries(tmp_path):
