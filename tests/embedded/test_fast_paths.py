@@ -39,7 +39,7 @@ pytestmark = pytest.mark.integration
 
 WARM_UP_WRITES = 30  # After these, the store has measured the disk as fast.
 WRITES_PER_YIELD = 8  # A lone writer lets other tasks run after this many writes; see neumann/node/direct.py.
-READS_PER_YIELD = 128  # The same for a reader; see neumann/embedded/in_process.py.
+BLOCKS_PER_YIELD = 16  # The same for the blocks of a reader; see neumann/embedded/in_process.py.
 UNCACHED_ROWS = {f"{number:03}": f"{number:04}" * 1000 for number in range(500)}  # 2 MB in all
 
 
@@ -124,7 +124,10 @@ async def read_all_uncached(db):
 
 
 async def test_gets_from_the_page_cache_are_direct_and_let_other_tasks_run(uncached, monkeypatch):
-    """Bug: an async get missed the page cache and began again in the node, which took twice as long."""
+    """Bug: an async get missed the page cache and began again in the node, which took twice as long.
+
+    Bug: a loop of direct gets decoded 128 blocks in each turn, so a write beside it took ten times as long.
+    """
     blocks_read = 0
     gaps = []  # The number of blocks that were read between two turns of the observer.
 
@@ -145,8 +148,8 @@ async def test_gets_from_the_page_cache_are_direct_and_let_other_tasks_run(uncac
     await read_all_uncached(uncached)
     observer.cancel()
 
-    assert blocks_read > 2 * READS_PER_YIELD
-    assert 0 < max(gaps) <= READS_PER_YIELD
+    assert blocks_read > len(UNCACHED_ROWS) / 2
+    assert 0 < max(gaps) <= BLOCKS_PER_YIELD
 
 
 async def test_a_get_waits_for_the_disk_only_in_another_thread(uncached, monkeypatch):
