@@ -63,3 +63,22 @@ async def test_short_runs_finish_an_early_backup(cluster, monkeypatch):
 
     assert len(set(cluster.manifests()) - before) == 1
     assert sum(published) == 1
+
+
+@simulated
+async def test_a_large_store_does_not_wait_in_vain_at_every_stop(cluster, monkeypatch):
+    """Bug: if its backup took longer than a stop may, each stop waited for as long as it could."""
+    monkeypatch.setattr(schedule, "RUNS_WITHOUT_BACKUP_MAX", RUNS_MAX)
+    monkeypatch.setattr(schedule, "SMALL_STORE_BYTES", -1)
+    monkeypatch.setattr(schedule.Schedule, "_upload_snapshot", lambda *_: asyncio.Event().wait())
+    cluster.create_hosts()
+    loop = asyncio.get_running_loop()
+
+    slow_runs = []
+    for number in range(1, 2 * RUNS_MAX + 1):
+        started_s = loop.time()
+        await short_run(cluster)
+        if loop.time() - started_s > 5:
+            slow_runs.append(number)
+
+    assert slow_runs == [RUNS_MAX, 2 * RUNS_MAX]
