@@ -30,6 +30,7 @@ class Turns:
         self._ticket = ticket
 
         self._place: object = None  # Its place in the line, once a leader has given it one.
+        self._turn_count = 0  # If it asks again, it has lost all of these turns.
         self._may_be_in_line = False
         self._pause_s = _PAUSE_S_MIN
 
@@ -48,6 +49,7 @@ class Turns:
                 continue
 
             if is_turn:
+                self._turn_count += 1
                 return
             if is_turn is None:
                 if await self._is_free():  # Even a write that fails would be a log entry.
@@ -59,11 +61,11 @@ class Turns:
         if self._may_be_in_line and self._lifetime.may_clean_up:
             with suppress(NeumannError, TimeoutError):
                 async with asyncio.timeout(CLEANUP_S):
-                    await self._transport.request("turn", (self._name, self._ticket, None, None))
+                    await self._transport.request("turn", (self._name, self._ticket, None, None, 0))
 
     async def _request(self, wait_s: float) -> bool | None:
         """Return whether the turn has come within `wait_s`, or None if the node does not know the request."""
-        params = (self._name, self._ticket, self._place, wait_s)
+        params = (self._name, self._ticket, self._place, wait_s, self._turn_count)
         long_poll_s = 0.0 if self._place is None else wait_s  # The leader answers a newcomer at once.
         self._may_be_in_line = True
         try:

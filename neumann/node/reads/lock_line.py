@@ -1,7 +1,8 @@
 """The *line* of one lock: its waiters in order, and the one whose turn it is. lock_turns.py keeps the lines.
 
 A waiter is in the line while the leader works on its request, and for `ABSENT_S` after the response. In that
-time it has to ask again, or use its turn. All of this runs on the node's event loop.
+time it has to ask again, or use its turn. A waiter that has lost earlier turns gets a longer one, or else
+faster waiters would overtake it forever. All of this runs on the node's event loop.
 """
 
 import asyncio
@@ -11,6 +12,8 @@ from operator import attrgetter
 
 ABSENT_S = 0.5
 """How long a waiter that hangs or dies can keep a free lock from the others."""
+_DOUBLINGS_MAX = 4
+"""Each turn that a waiter has lost doubles the length of its next one, this many times at most."""
 
 Place = tuple[int, int]
 """The term in which a waiter arrived, and a number that rises with each arrival. The lowest is first."""
@@ -77,10 +80,12 @@ class Line:
         self.called_at = index
         self._wake_first()
 
-    def expect_back(self, waiter: Waiter) -> None:
-        """Keep a waiter that gets its response now, but only for `ABSENT_S`."""
+    def expect_back(self, waiter: Waiter, lost_turns: int) -> None:
+        """Keep a waiter that gets its response now, but only for `ABSENT_S` or the length of its turn."""
         if waiter in self:
-            waiter.timer = asyncio.get_running_loop().call_later(ABSENT_S, self.remove, waiter)
+            doublings = min(lost_turns, _DOUBLINGS_MAX) if waiter is self.called else 0
+            absent_s = ABSENT_S * 2**doublings
+            waiter.timer = asyncio.get_running_loop().call_later(absent_s, self.remove, waiter)
 
     def remove(self, waiter: Waiter) -> None:
         """Remove a waiter, if it is still in the line. That ends its request or its turn."""

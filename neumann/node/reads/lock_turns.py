@@ -39,6 +39,7 @@ class _Request(NamedTuple):
     ticket: int
     place: Place | None
     wait_s: float | None
+    lost_turns: int
 
 
 class LockTurns:
@@ -72,7 +73,7 @@ class LockTurns:
         if not replica.leads:
             raise NotLeader("this node is not the leader", detail={"leader": replica.raft.leader})
 
-        name, ticket, place, wait_s = request
+        name, ticket, place, wait_s, lost_turns = request
         line = self._lines.get(name)
         if wait_s is None:
             if line is not None and (leaving := line.find(ticket)):
@@ -89,7 +90,7 @@ class LockTurns:
             raise
 
         if is_turn or (wait_s and replica.leads):
-            line.expect_back(waiter)
+            line.expect_back(waiter, lost_turns)
         else:
             line.remove(waiter)
         return is_turn, waiter.place
@@ -177,8 +178,10 @@ def _parse(params: Sequence[Any]) -> _Request:
             int() as ticket,
             None | (int(), int()) as place,
             None | int() | float() as wait_s,
-        ) if len(name) <= KEY_BYTES_MAX and 0 <= (wait_s or 0) <= WAIT_S_MAX:
-            return _Request(name, ticket, place and (place[0], place[1]), wait_s)
+            int() as lost_turns,
+        ) if len(name) <= KEY_BYTES_MAX and 0 <= (wait_s or 0) <= WAIT_S_MAX and lost_turns >= 0:
+            return _Request(name, ticket, place and (place[0], place[1]), wait_s, lost_turns)
     raise BadInput(
-        f"turn takes the name of a lock, a ticket, a place or nil, and up to {WAIT_S_MAX:g} seconds or nil"
+        f"turn takes the name of a lock, a ticket, a place or nil, up to {WAIT_S_MAX:g} seconds or nil, "
+        "and the number of lost turns"
     )

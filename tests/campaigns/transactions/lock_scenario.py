@@ -46,8 +46,8 @@ async def _script(world: World) -> None:
     await _contend_under_faults(world)
     await world.until(world.is_converged, LIMIT_S, "all replicas equal")
 
-    # Once the abandoned leases and long polls have ended, the faults have left no waiter and no row.
-    await asyncio.sleep(5.0)
+    # Once the abandoned leases, long polls and turns have ended, the faults have left no waiter and no row.
+    await asyncio.sleep(10.0)
     for machine in world.machines:
         _, node = machine.running
         require(not node.lock_turns._lines, f"{machine.name} keeps a waiter that has gone")

@@ -51,7 +51,7 @@ def fence_nothing(monkeypatch):
 
 def keep_an_absent_waiter(monkeypatch):
     """A waiter stays in the line although it does not come back."""
-    monkeypatch.setattr(Line, "expect_back", lambda self, waiter: None)
+    monkeypatch.setattr(Line, "expect_back", lambda self, waiter, lost_turns: None)
 
 
 def overlook_a_used_turn(monkeypatch):

@@ -201,7 +201,7 @@ async def test_a_waiter_whose_connection_ends_leaves_the_line(tmp_path, endless_
     async with one_node(config_of(tmp_path)) as node, neumann.connect(node.config.node.listen) as db:
         async with db.lock("job"), neumann.connect(node.config.node.listen) as dying:
             link = await dying.transport._here().link()
-            waiting = link.call("turn", ("job", 7, (0, 0), 60))
+            waiting = link.call("turn", ("job", 7, (0, 0), 60, 0))
             await link.call("tables", (False,))  # The node has begun the earlier request too.
             link.close()
             with pytest.raises(OutcomeUnknown):
@@ -224,12 +224,12 @@ async def test_a_released_lock_is_free_at_once_after_its_tombstone_is_flushed(tm
 
 
 @pytest.mark.parametrize(
-    "params", [("job", 1, None), ("job", 1, (1,), 1), ("job", 1, None, -1), ("job", 1, None, float("nan"))]
+    "params", [(None, 1), ((1,), 1, 0), (None, -1, 0), (None, float("nan"), 0), (None, 1, -1)]
 )
 async def test_an_invalid_request_for_a_turn_is_refused(tmp_path, params):
     async with neumann.open(str(tmp_path)) as db:
         with pytest.raises(BadInput):
-            await db.node.call("turn", params)
+            await db.node.call("turn", ("job", 1, *params))
 
 
 @pytest.mark.parametrize(

@@ -256,11 +256,11 @@ async def test_a_release_between_two_requests_is_kept_for_the_first_waiter(conne
     others = []
     await db.put(LOCK_TABLE, "job", {})
 
-    async def release_before_the_long_poll(real, name, ticket, place, wait_s):
+    async def release_before_the_long_poll(real, name, ticket, place, *rest):
         if place and not others:
             await db.delete(LOCK_TABLE, "job")
             others.append(await queue_up(hold(connect(), served=served, label="b")))
-        return await real(name, ticket, place, wait_s)
+        return await real(name, ticket, place, *rest)
 
     intercept(first, "turn", release_before_the_long_poll)
     await asyncio.wait_for(hold(first, served=served, label="a"), ABSENT_S)
@@ -294,6 +294,26 @@ async def test_a_dead_waiter_delays_the_line_only_briefly(connect):
 
     await asyncio.wait_for(asyncio.gather(*waiters), 1.0)
     assert served == list("abc")
+
+
+@simulated
+async def test_a_slow_waiter_is_served_under_constant_contention(connect):
+    """Bug: a waiter that needed more than ABSENT_S for its write lost every turn to the next waiter."""
+    slow = connect()
+    served = []
+
+    async def send_late(real, write):
+        await asyncio.sleep(1.5 * ABSENT_S)
+        return await real(write)
+
+    async def again_and_again(db):
+        while not served:
+            await hold(db, 1.0)
+
+    intercept(slow, "commit", send_late)
+    others = [await queue_up(again_and_again(connect())) for _ in range(2)]
+    await asyncio.wait_for(hold(slow, served=served), 10)
+    await asyncio.gather(*others)
 
 
 @simulated
@@ -353,7 +373,7 @@ async def test_a_deposed_leader_does_not_report_a_released_lock_as_held(connect)
     # The leader is cut off, and still believes that it leads. It cannot tell whether the lock is held.
     world.network.isolate(deposed.name, [other.name for other in others])
     with pytest.raises(Unavailable):
-        await process.call(node.call("turn", ("job", 7, None, 0)))
+        await process.call(node.call("turn", ("job", 7, None, 0, 0)))
 
 
 @pytest.mark.parametrize("wait_s", [0, 2.0])
