@@ -3,7 +3,8 @@
 The leader keeps the waiters in a line, and calls one at a time (node/reads/lock_turns.py). So a waiter writes
 nothing, and a holder costs two log entries: the acquisition and the release.
 
-A waiter polls instead if the leader has no room for its long poll, or if a node is too old to know turns.
+A waiter polls instead if the leader has no room for its long poll or a full disk, or if a node is too old to
+know turns.
 """
 
 import asyncio
@@ -12,7 +13,7 @@ from contextlib import suppress
 from neumann.client.locks.lease import CLEANUP_S
 from neumann.client.rows import revision_of
 from neumann.client.transport import Transport
-from neumann.errors import BackPressure, BadInput, Forbidden, NeumannError
+from neumann.errors import BackPressure, BadInput, DiskFull, Forbidden, NeumannError
 from neumann.format.command import LOCK_TABLE
 
 _PAUSE_S_MIN = 0.1
@@ -45,6 +46,11 @@ class Turns:
             try:
                 is_turn = await self._request(self._transport.context.poll_s)
             except BackPressure:  # The leader has too many watchers.
+                await self._pause()
+                continue
+            except DiskFull:  # A single node does not lead until it has space again.
+                if self._place is None:
+                    raise
                 await self._pause()
                 continue
 

@@ -17,7 +17,16 @@ import itertools
 import pytest
 
 from neumann.client import Store
-from neumann.errors import BadInput, Forbidden, LockLost, LockTimeout, OutcomeUnknown, Paused, Unavailable
+from neumann.errors import (
+    BadInput,
+    DiskFull,
+    Forbidden,
+    LockLost,
+    LockTimeout,
+    OutcomeUnknown,
+    Paused,
+    Unavailable,
+)
 from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE, LOCK_QUEUE_TABLE, LOCK_TABLE
 from neumann.node.reads.lock_line import ABSENT_S
@@ -359,6 +368,25 @@ async def test_waiters_move_to_a_new_leader_with_their_places(connect):
 
     await asyncio.wait_for(asyncio.gather(*waiters), ABSENT_S)
     assert served == list(range(len(waiters)))
+
+
+@simulated
+async def test_a_full_disk_refuses_a_newcomer_but_does_not_end_a_wait(connect):
+    """Bug: when a single node stopped leading for lack of space, all of its waiters got DiskFull."""
+    db = connect()
+
+    async def refuse(real, *params):
+        raise DiskFull("no space left")
+
+    async with connect().lock("job", ttl=LONG_S):
+        waiter = await queue_up(hold(db))
+        intercept(db, "turn", refuse)
+        with pytest.raises(DiskFull):
+            await asyncio.wait_for(hold(db), 1)
+        await asyncio.sleep(2)
+        del db.transport.request
+
+    await asyncio.wait_for(waiter, 5)
 
 
 @simulated
