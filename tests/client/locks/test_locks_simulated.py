@@ -30,6 +30,7 @@ from neumann.errors import (
 from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE, LOCK_QUEUE_TABLE, LOCK_TABLE
 from neumann.node.reads.lock_line import ABSENT_S
+from tests.campaigns.transactions.client import SimClient
 from tests.client.intercepting import intercept
 from tests.sim.cancelling import cancel_at
 from tests.sim.coordinating import SimStore
@@ -368,6 +369,25 @@ async def test_waiters_move_to_a_new_leader_with_their_places(connect):
 
     await asyncio.wait_for(asyncio.gather(*waiters), ABSENT_S)
     assert served == list(range(len(waiters)))
+
+
+@simulated
+async def test_a_waiter_outlasts_an_outage_that_begins_late_in_its_long_poll(connect):
+    """Bug: the long poll began again under the new leader, and then exceeded the client's `timeout_s`."""
+    connect.world.calm()
+    db = SimClient(connect.world, "waiter", timeout_s=3.0)
+
+    async def fail_over_once(address, method, params):
+        del db.send
+        await asyncio.sleep(db.transport.context.poll_s + 1.5)
+        raise Unavailable("no leader")
+
+    async with connect().lock("job", ttl=LONG_S):
+        waiter = await queue_up(hold(db))
+        db.send = fail_over_once
+        await asyncio.sleep(6)
+
+    await asyncio.wait_for(waiter, 1)
 
 
 @simulated
