@@ -90,14 +90,36 @@ async def test_a_failing_verification_does_not_hold_up_a_request(cluster):
 
 
 @simulated
-async def test_an_unreadable_repository_ends_the_wait(cluster):
+async def test_an_unreadable_repository_ends_the_wait(cluster, caplog):
+    """Bug: only the caller learned that its request was withdrawn, so after a closed console, nobody did."""
     await cluster.start()
     cluster.world.storage.fail("list", times=10_000)
     await asyncio.sleep(5)
     assert await cluster.problem_steps()
 
-    with pytest.raises(RefusedByState, match="no backup was taken"):
+    with pytest.raises(RefusedByState, match="no backup was taken") as refusal:
         await back_up(cluster.world.leader())
+    assert refusal.value.message in caplog.text
+
+
+@pytest.mark.release
+@simulated
+async def test_a_request_outlasts_the_wait_of_its_caller(cluster):
+    """The console's button relies on this, because it waits for only 30 s."""
+    await cluster.start(nodes=3)
+    await cluster.world.write()
+    follower = cluster.follower()
+    before = len(cluster.repository().backups())
+    cluster.world.storage.is_down = True
+    await asyncio.sleep(30)
+
+    with pytest.raises(OutcomeUnknown):
+        await follower.process.call(follower.node.admin.run("backup_now", wait=True, timeout_s=1.0))
+
+    await asyncio.sleep(30)
+    cluster.world.storage.is_down = False
+    await asyncio.sleep(120)
+    assert len(cluster.repository().backups()) == before + 1
 
 
 @simulated
