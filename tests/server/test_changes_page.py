@@ -331,8 +331,10 @@ def test_stored_text_stays_text_in_the_page_and_in_the_shell(browser, store, tmp
     table = "-<i>$(touch a)'\\ --data-dir !\n\x1b\u202e7"
     field = "<b>`touch b`'"
     markup = "<img src=x onerror='document.title = 1'> $HOME; touch c"
-    for value in ("good", markup):
-        put_all(db, table, {f"<u>{number}": {field: value} for number in range(3)})
+    # The list names only the first tables of each writer, and other tests have used up those of `db`.
+    with neumann.sync.open(db.transport.inner.config.node.data_dir, writer="markup.py") as writer:
+        for value in ("good", markup):
+            put_all(writer, table, {f"<u>{number}": {field: value} for number in range(3)})
     db.wait_protected()
 
     open_page(browser, url)

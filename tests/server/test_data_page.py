@@ -498,5 +498,4 @@ def test_a_node_whose_timeline_has_ended_marks_all_its_data(browser, tmp_path):
         member.start()
         browser.wait("detail.open && detail.innerText.includes('good')")
         browser.wait("!queues.textContent.includes('junk')")
-        for selector in ("#rows", "#detail-text", "#queues"):
-            assert not browser.is_dimmed(selector), selector
+        browser.until(lambda: not any(map(browser.is_dimmed, ("#rows", "#detail-text", "#queues"))))
