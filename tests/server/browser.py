@@ -18,6 +18,7 @@ from tests.support.polling import wait_until
 from tests.support.ports import free_ports
 from tests.support.programs import require
 
+ENTER = "\ue007"  # WebDriver's code for the key
 REBOUND_NAME = "stranger.example"
 """The browser resolves this name to loopback, as after DNS rebinding."""
 _FLAGS = (
@@ -245,3 +246,8 @@ class Browser:
     def _devtools(self, command: str, **parameters: object) -> None:
         """Send a command of the Chrome DevTools protocol."""
         self._request("POST", "/goog/cdp/execute", {"cmd": command, "params": parameters})
+
+
+def texts(browser, selector):
+    """Return the text of each element that matches a CSS selector."""
+    return browser.run("return [...document.querySelectorAll(arguments[0])].map(e => e.innerText)", selector)

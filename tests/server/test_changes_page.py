@@ -18,14 +18,13 @@ import pytest
 import neumann.sync
 from neumann.env.disk import RealDisk
 from neumann.offline.changes.helper_jobs import save_progress
-from tests.server.browser import Browser
+from tests.server.browser import ENTER, Browser
 from tests.support.cluster import BIN, Cluster, must
 from tests.support.ports import free_ports
 from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
-ENTER = "\ue007"  # WebDriver's code for the key
 PHONE_WIDTH = 360
 
 

@@ -14,15 +14,14 @@ import pytest
 
 import neumann.sync
 from neumann.cli.row_keys import key_text
-from tests.server.browser import Browser
+from tests.server.browser import ENTER, Browser
 from tests.support.cluster import BIN, Cluster, must
 from tests.support.ports import free_ports
 from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
 
-ENTER = "\ue007"  # WebDriver's code for the key
-ESCAPE = "\ue00c"
+ESCAPE = "\ue00c"  # WebDriver's code for the key
 PAGE_ROWS = 50
 PHONE = 360, 640
 

@@ -8,14 +8,13 @@ import os
 import pytest
 
 import neumann
+from tests.server.browser import ENTER
 from tests.support import programs
 from tests.support.cluster import BIN, Cluster, must
 from tests.support.nginx import nginx
 from tests.support.ports import free_ports
 
 pytestmark = [pytest.mark.integration, pytest.mark.release("procedures")]
-
-ENTER = "\ue007"  # WebDriver's code for the key
 
 
 def test_behind_tls_and_a_reverse_proxy(browser, tmp_path):
