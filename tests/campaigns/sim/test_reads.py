@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 
+from neumann.errors import BadInput
 from neumann.node.replica.reader import Reader
 from tests.campaigns.sim.planted import run_until_failure
 from tests.sim.checkers.violation import Violation
@@ -24,7 +25,9 @@ def test_a_read_from_a_state_below_its_index(monkeypatch: pytest.MonkeyPatch) ->
 
     monkeypatch.setattr(Reader, "confirmed", confirm_with_index_zero)
 
-    error = run_until_failure("weather")  # Messages are lost, delayed, duplicated and reordered.
+    # Messages are lost, delayed, duplicated and reordered. The bug can also make a follower refuse a watch
+    # as one from the future, which ends a seed before the checker has seen its reads.
+    error = run_until_failure("weather", skipping=(BadInput,))
 
     assert isinstance(error, Violation), error
     is_stale_read = "which the row does not have" in str(error)
