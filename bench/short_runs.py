@@ -86,7 +86,7 @@ def measure(stage: Stage) -> Measured:
     with ThreadPoolExecutor(len(counts)) as threads:
         list(threads.map(_Store.run, [*young, *old], counts))
 
-    figures = {}
+    figures: dict[str, float] = {}
     for young_store, old_store in zip(young, old, strict=True):
         compared = _compare(young_store, old_store, period_runs)
         figures |= {f"{old_store.kind}_{name}": value for name, value in compared.items()}
