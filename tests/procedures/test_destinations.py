@@ -111,7 +111,9 @@ def test_archived_and_brought_back(
             assert node.request("PUT", f"/kv/t/{number}", number).status == 200
         assert node.request("POST", "/admin/snapshot").status == 200
         snapshots = node.data / "raft/snapshots"
-        subprocess.run(["sh", "-c", copy_snapshots.format(**placeholders, snapshots=snapshots)], check=True)
+        copy = copy_snapshots.format(**placeholders, snapshots=snapshots)
+        # In the checkout, .python-version would hide an `aws` that pyenv has for another Python.
+        subprocess.run(["sh", "-c", copy], check=True, cwd=tmp_path)
         assert node.request("PUT", "/kv/t/last", "last").status == 200
 
         checked = json.loads(
