@@ -50,7 +50,18 @@ nav:
           - reference/http.md
           - reference/metrics.md
           - reference/errors.md
-          - reference/edge-cases.md
+          - Edge cases:
+              - reference/edge-cases/index.md
+              - reference/edge-cases/clients.md
+              - reference/edge-cases/rows.md
+              - reference/edge-cases/sql.md
+              - reference/edge-cases/transactions-and-queues.md
+              - reference/edge-cases/watches-and-locks.md
+              - reference/edge-cases/embedding.md
+              - reference/edge-cases/undo.md
+              - reference/edge-cases/backups.md
+              - reference/edge-cases/operations.md
+              - reference/edge-cases/sizing.md
       - Changelog: files/CHANGELOG.md
   - Internals:
       - internals/tour.md

@@ -26,8 +26,7 @@ ROUTES = list(routes_of(*admin.HANDLERS))
 
 
 def test_the_pages_are_what_the_code_says() -> None:
-    stored = {path: path.read_text() for path in _reference.FOLDER.iterdir()}
-    del stored[_reference.FOLDER / "edge-cases.md"]  # the only page that is not generated
+    stored = {path: path.read_text() for path in _reference.FOLDER.glob("*.md")}
 
     assert stored == _reference.pages(), "run scripts/reference"
 
