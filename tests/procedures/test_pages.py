@@ -1,7 +1,7 @@
 """Every command and program in docs/ is executed by some test.
 
 If this fails, a page has gained or lost blocks of some language. Write a test that runs them, and list it
-here.
+here. test_pycon.py finds the `pycon` blocks and their `python setup` by itself.
 """
 
 import pytest
