@@ -227,6 +227,7 @@ def test_the_values_of_a_template_are_parameters(db):
     db.put("templated", "other", {"n": 0})
 
     assert db.query(t"SELECT n + {1} FROM templated WHERE key = {key}").rows == [(42,)]
+    assert db.query(t"SELECT n FROM templated WHERE key IN {[key, 7]}").rows == [(41,)]
 
 
 class Table(str, enum.Enum):  # noqa: UP042 - this kind formats as "Table.T"
