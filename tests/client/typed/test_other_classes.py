@@ -31,6 +31,12 @@ class Int64:
         return 1
 
 
+class datetime64(Int64):
+    """A NumPy time in nanoseconds, whose `item` is an integer that equals no stored time."""
+
+    __module__ = "numpy"
+
+
 class Share(float):
     """A subclass of `float` with its own pydantic serializer, which writes 0.5 as "50%"."""
 
@@ -88,10 +94,11 @@ def test_its_own_serializer_decides_in_a_pydantic_dataclass():
     ],
 )
 def test_only_the_refusal_of_a_numpy_scalar_names_its_conversion(use):
-    for value in (Int64(), object()):
+    """Bug: `.item()` was advised for a time too, and its result found no row."""
+    for value in (Int64(), datetime64(), object()):
         with pytest.raises(BadInput) as refused:
             use(value)
-        assert (".item()" in str(refused.value)) == isinstance(value, Int64)
+        assert (".item()" in str(refused.value)) == (type(value) is Int64)
 
 
 def test_a_class_that_was_defined_again_has_one_remedy_at_any_depth():
