@@ -1,4 +1,4 @@
-"""How long a forwarded request waits for a leader that is frozen, and so keeps its connections open.
+"""How a forwarded request ends if the leader refuses its node, or is frozen and keeps its connections open.
 
 `World` simulates three machines on a virtual clock. `freeze_leader` forms their cluster, suspends the
 leader's process, and returns it with the followers. `process.call` runs a coroutine in a simulated process.
@@ -8,9 +8,9 @@ import asyncio
 
 import pytest
 
-from neumann.errors import OutcomeUnknown
+from neumann.errors import OutcomeUnknown, Unavailable
 from neumann.storage.machine.outcome import Outcome
-from tests.sim.formed import LIMIT_S, freeze_leader, put_command, write
+from tests.sim.formed import LIMIT_S, formed, freeze_leader, put_command, write
 from tests.sim.world import World
 
 
@@ -76,6 +76,39 @@ def test_a_caller_can_still_cancel_its_request():
             await process.call(asyncio.wait_for(node.write(put_command(1)), 0.2))
 
         frozen.resume()
+
+    with world:
+        world.loop.run(script())
+
+
+@pytest.mark.parametrize(
+    ("method", "params"),
+    [
+        pytest.param("turn", ("job", 1, None, 0.0, 0), id="the turn of a lock"),
+        pytest.param("restore_point", ("p",), id="an admin operation"),
+    ],
+)
+def test_a_node_that_the_leader_refuses_is_unavailable(method, params):
+    """Bug: a node that was just removed passed the leader's Unauthorized on to its own client."""
+    world = World("removed")
+
+    async def script():
+        leading = await formed(world)
+        removed = next(machine for machine in world.machines if machine is not leading)
+        await write(removed, range(1))  # It has now verified its connection to the leader.
+
+        # After the removal, the leader no longer accepts the node's certificate.
+        world.network.certified.add(removed.name)
+        staying = [machine for machine in world.machines if machine is not removed]
+        leading.set_peers(staying)
+        process, node = leading.running
+        await process.call(node.call("op.member_remove", ({"id": removed.name},)))
+
+        # The node has not learned of its removal yet, and still forwards.
+        assert world.replica(removed).leader_elsewhere
+        process, node = removed.running
+        with pytest.raises(Unavailable):
+            await process.call(node.call(method, params))
 
     with world:
         world.loop.run(script())
