@@ -1,6 +1,7 @@
 """Backup and restore. The commands and the leader's automatic backups (node/protection/) share this code.
 
 take.py       takes a backup; remote.py reaches the cluster, and admission.py checks the repository first
+pacing.py     how long a backup pauses between its reads from a busy node
 upload.py     copies a snapshot into a repository; tables.py copies one table file
 verify.py     every check of a repository; integrity.py defines its problems, lost_log.py decides
               which lost log is none, and loss_advice.py says how to end a loss

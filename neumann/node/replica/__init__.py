@@ -30,6 +30,7 @@ Shared by the components:
     context.py         their state, and their interface to the replica
     waiters.py         wakes the tasks that wait for a state of the replica
     metrics.py         what they count
+    load.py            estimates how busy clients keep the replica
     archive_lag.py     measures how far the archive is behind the log
     gap_note.py        reads the note of an open gap in the archive that an earlier release has left
 
