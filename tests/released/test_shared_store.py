@@ -1,4 +1,4 @@
-"""A shared store serves a process of the last release, on its own Python, and a process of this one.
+"""A shared store serves a process of the last release, in its own environment, and a process of this one.
 
 Each starts node processes with its own interpreter and packages, and a node process starts its helpers so.
 """
@@ -38,7 +38,8 @@ def open_app(python, data, **settings):
 
 
 def runs_node(python, data):
-    return Path(f"/proc/{node_pid(data)}/exe").resolve() == Path(python).resolve()
+    interpreter, *_ = Path(f"/proc/{node_pid(data)}/cmdline").read_text().split("\0")
+    return interpreter == python
 
 
 def write_and_read(apps, key):

@@ -188,12 +188,8 @@ def _build_releases(directory: Path) -> None:
     must(["git", "-C", ROOT, "archive", "--output", old / "source.tar", old_commit, *_SOURCES])
     must(["tar", "-C", ROOT, "--exclude=__pycache__", "-cf", new / "source.tar", *_SOURCES])
 
-    # pip evaluates the markers of dependencies for the interpreter that runs it, despite --python-version.
-    downloads = {
-        old: ("--python=/usr/bin/python3", "download"),
-        new: ("download", f"--python-version={PYTHON_VERSION}"),
-    }
-    for source, download in downloads.items():
+    download = "download", f"--python-version={PYTHON_VERSION}"
+    for source in (old, new):
         must(["tar", "-C", source, "-xf", source / "source.tar"])
         must([*_PIP, "wheel", "--no-deps", "--wheel-dir", source, source])
         built = wheel(source.name)
