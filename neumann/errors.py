@@ -118,7 +118,6 @@ class ConditionFailed(NeumannError):
     """The row does not match the condition of a conditional write. Nothing was written."""
 
     code, exit_code, http_status = "condition", 9, 412
-    index = 0  # The index of the write's log entry, if known. A lock orders its waiters by it.
 
 
 class Unavailable(NeumannError):

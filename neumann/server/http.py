@@ -11,8 +11,7 @@ All routes follow these rules:
 import json
 from collections.abc import Mapping
 
-from neumann import __version__
-from neumann.errors import BadInput, NeumannError, Unauthorized
+from neumann.errors import NeumannError, Unauthorized
 from neumann.node.replica.metrics import Histogram
 
 _RETRY_AFTER_S = 1
@@ -71,6 +70,4 @@ def error_response(error: NeumannError, status: int | None = None) -> Response:
     headers = {"Retry-After": str(_RETRY_AFTER_S)} if status in (429, 503) else {}
     if status == Unauthorized.http_status:
         headers["WWW-Authenticate"] = "Bearer"
-    if isinstance(error, BadInput):  # `neumann-admin import` of 0.18.0 requires this header.
-        headers["X-Neumann-Version"] = __version__
     return json_response(body, status=status, headers=headers)

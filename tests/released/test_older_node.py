@@ -1,7 +1,5 @@
 """Today's clients and commands at a node of the last release, and the reverse."""
 
-import time
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import make_dataclass
 from datetime import UTC, datetime
 
@@ -10,9 +8,8 @@ import pytest
 import neumann.sync
 from neumann.errors import BadInput
 from tests.support.cli import run_admin
-from tests.support.cluster import ONE_LEADER, Cluster
-from tests.support.polling import wait_until
-from tests.support.releases import LAST, check_out, copy_this, run_in
+from tests.support.cluster import Cluster
+from tests.support.releases import LAST, check_out, run_in
 
 pytestmark = pytest.mark.integration
 
@@ -75,93 +72,8 @@ import dataclasses, neumann.sync
 Cancelled = dataclasses.make_dataclass("Cancelled", [("state", str, "cancelled")])
 with neumann.sync.connect({member.address!r}) as db, neumann.sync.connect({member.address!r}) as reader:
     db.table("orders", Cancelled).put("script", Cancelled())
-    columns, rows, index = reader.query("SELECT state FROM orders ORDER BY key")
-    print(rows)
+    print(reader.query("SELECT state FROM orders ORDER BY key").rows)
 """
         assert run_in(old, script).strip() == "[(None,), ('cancelled',), ('paid',)]"
         with neumann.sync.connect(member.address) as reader, pytest.raises(BadInput, match="COALESCE"):
             reader.query(counting.format("state"))
-
-
-# Runs on either release. It prints how many of its turns overlapped with that of another holder.
-CONTENDER = """
-import time, neumann.sync
-overlaps = 0
-with neumann.sync.connect({address!r}, **{access!r}) as db:
-    db.put("started", {name!r}, True)
-    while db.count("started") < 2:
-        time.sleep(0.01)
-    for _ in range(20):
-        with db.lock("job", ttl=600):
-            db.put("t", "inside", {name!r})
-            time.sleep(0.005)
-            overlaps += db.get("t", "inside").value != {name!r}
-print(overlaps)
-"""
-
-
-@pytest.mark.release("upgrades")
-@pytest.mark.parametrize("is_closed", [False, True], ids=["open", "with tokens"])
-@pytest.mark.parametrize("nodes", ["old", "new", "old leader"])
-def test_holders_of_both_releases_exclude_each_other(tmp_path, tmp_path_factory, nodes, is_closed):
-    releases = {
-        "old": check_out(tmp_path_factory.mktemp("old"), LAST),
-        "new": copy_this(tmp_path_factory.mktemp("new")),
-    }
-    with Cluster(tmp_path, sections=ONE_LEADER, is_closed=is_closed) as cluster:
-        for member in cluster.members:
-            is_old = nodes == "old" or (nodes == "old leader" and member.id == "n1")
-            member.start("--bootstrap", launcher=releases["old" if is_old else "new"].launcher)
-        cluster.wait_voters(3)
-        cluster.wait_serving()
-
-        # The clients connect to n2. They stay there when n1 takes over, so n2 forwards their requests.
-        transfer_leadership(cluster, "n2")
-        with (
-            neumann.sync.connect(cluster["n2"].address, **cluster.access) as db,
-            ThreadPoolExecutor() as pool,
-        ):
-            db.index()
-            transfer_leadership(cluster, "n1")
-
-            # A standby of this release writes nothing, and takes over.
-            db.put("locks", "boss", "another holder")
-            index_before = db.index()
-            standby = pool.submit(db.lead, "boss", lambda held: held.number)
-            time.sleep(2)
-            assert db.index() == index_before
-            released_at = db.delete("locks", "boss")
-            assert standby.result(60) > released_at
-
-            scripts = [
-                CONTENDER.format(address=cluster.contact, access=cluster.access, name=name)
-                for name in releases
-            ]
-            assert [int(overlaps) for overlaps in pool.map(run_in, releases.values(), scripts)] == [0, 0]
-
-
-def transfer_leadership(cluster, node_id):
-    if cluster.leader().id != node_id:
-        assert cluster.leader().admin("leader-transfer", "--to", node_id).code == 0
-    wait_until(lambda: cluster.leader().id == node_id, f"{node_id} leads")
-
-
-@pytest.mark.release("upgrades")
-def test_the_rows_of_a_killed_waiter_of_the_last_release_block_nobody_and_expire(tmp_path, tmp_path_factory):
-    old = check_out(tmp_path_factory.mktemp("old"), LAST)
-    script = f"""
-import os, threading, time, neumann.sync
-db = neumann.sync.open({str(tmp_path)!r})
-db.put("locks", "job", "another holder")
-threading.Thread(target=lambda: db.lock("job", ttl=5).__enter__()).start()
-while "neumann_lock_queue" not in db.tables():
-    time.sleep(0.01)
-os._exit(0)
-"""
-    run_in(old, script)
-
-    with neumann.sync.open(tmp_path) as db:
-        db.delete("locks", "job")
-        with db.lock("job", wait_s=0):
-            pass
-        wait_until(lambda: not db.tables(), "the waiter's rows have expired")

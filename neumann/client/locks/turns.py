@@ -3,18 +3,15 @@
 The leader keeps the waiters in a line, and calls one at a time (node/reads/lock_turns.py). So a waiter writes
 nothing, and a holder costs two log entries: the acquisition and the release.
 
-A waiter polls instead if the leader has no room for its long poll or a full disk, or if a node is too old to
-know turns.
+A waiter polls instead if the leader has no room for its long poll, or has a full disk.
 """
 
 import asyncio
 from contextlib import suppress
 
 from neumann.client.locks.lease import CLEANUP_S
-from neumann.client.rows import revision_of
 from neumann.client.transport import Transport
-from neumann.errors import BackPressure, BadInput, DiskFull, Forbidden, NeumannError
-from neumann.format.command import LOCK_TABLE
+from neumann.errors import BackPressure, DiskFull, NeumannError
 
 _PAUSE_S_MIN = 0.1
 _PAUSE_S_MAX = 4.0
@@ -37,8 +34,7 @@ class Turns:
 
     async def try_once(self) -> bool:
         """Return whether it is this waiter's turn now. If not, it does not stay in the line."""
-        is_turn = await self._request(0.0)
-        return await self._is_free() if is_turn is None else is_turn
+        return await self._request(0.0)
 
     async def wait(self) -> None:
         """Wait until it is this waiter's turn."""
@@ -57,10 +53,6 @@ class Turns:
             if is_turn:
                 self._turn_count += 1
                 return
-            if is_turn is None:
-                if await self._is_free():  # Even a write that fails would be a log entry.
-                    return
-                await self._pause()
 
     async def leave(self) -> None:
         """Leave the line, so that the next waiter need not wait until this one's turn has expired."""
@@ -69,24 +61,17 @@ class Turns:
                 async with asyncio.timeout(CLEANUP_S):
                     await self._transport.request("turn", (self._name, self._ticket, None, None, 0))
 
-    async def _request(self, wait_s: float) -> bool | None:
-        """Return whether the turn has come within `wait_s`, or None if the node does not know the request."""
+    async def _request(self, wait_s: float) -> bool:
+        """Return whether the turn has come within `wait_s`."""
         params = (self._name, self._ticket, self._place, wait_s, self._turn_count)
         long_poll_s = 0.0 if self._place is None else wait_s  # The leader answers a newcomer at once.
         self._may_be_in_line = True
         try:
             is_turn, self._place = await self._transport.request("turn", params, long_poll_s)
-        except NeumannError as error:
+        except NeumannError:
             self._may_be_in_line = False
-            # If a node requires credentials, it denies an unknown method as one that needs the highest role.
-            is_denied_as_unknown = isinstance(error, Forbidden) and error.detail.get("role") != "write"
-            if isinstance(error, BadInput) or is_denied_as_unknown:
-                return None
             raise
         return bool(is_turn)
-
-    async def _is_free(self) -> bool:
-        return not revision_of(await self._transport.read(LOCK_TABLE, self._name, stale=False))
 
     async def _pause(self) -> None:
         # The jitter separates the polls of waiters that have arrived together.

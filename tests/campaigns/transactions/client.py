@@ -82,7 +82,6 @@ class _Link:
 
     def __init__(self, client: SimClient, address: str, hello: dict[str, Any]) -> None:
         self.transport: object = self
-        self.version = hello["version"]
         self.leader = hello["leader"]
         self.leads = hello["leader"] == hello["node_id"]
         self._client = client

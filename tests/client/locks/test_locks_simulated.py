@@ -18,9 +18,7 @@ import pytest
 
 from neumann.client import Store
 from neumann.errors import (
-    BadInput,
     DiskFull,
-    Forbidden,
     LockLost,
     LockTimeout,
     OutcomeUnknown,
@@ -146,13 +144,8 @@ async def test_waiters_are_served_in_order_at_constant_cost(connect, count):
     assert not await leftovers(db)
 
 
-@pytest.mark.parametrize(
-    "refusal",
-    [None, BadInput("no such method"), Forbidden("no such method", detail={"role": "operate"})],
-    ids=["this release", "an older node", "an older node with tokens"],
-)
 @simulated
-async def test_a_standby_writes_nothing(connect, refusal):
+async def test_a_standby_writes_nothing(connect):
     standby = connect()
     writes = []
 
@@ -160,12 +153,7 @@ async def test_a_standby_writes_nothing(connect, refusal):
         writes.append(write)
         return await real(write)
 
-    async def refuse(real, *params):
-        raise refusal
-
     intercept(standby, "commit", note_write)
-    if refusal:
-        intercept(standby, "turn", refuse)
 
     async with connect().lock("job", ttl=LONG_S):
         waiting = await queue_up(hold(standby, ttl=1))

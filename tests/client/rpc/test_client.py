@@ -48,7 +48,6 @@ HELLO = {
     "timeline": "1-00",
     "node_id": "n1",
     "leader": "n1",
-    "version": neumann.__version__,
     "members": {"n1": "127.0.0.1:1"},
     "limits": {"query_timeout_s": 1.0},
 }
