@@ -10,10 +10,11 @@ from dataclasses import dataclass, make_dataclass
 from datetime import date, timedelta
 from decimal import Decimal
 from enum import Enum
-from typing import Any, TypedDict
+from typing import Any
 from uuid import UUID
 
 import pytest
+from pydantic import AliasChoices, BaseModel, Field
 
 import neumann
 import neumann.sync
@@ -108,11 +109,11 @@ def test_any_replaces_no_recorded_type_but_a_number_does(tmp_path):
 
 
 def test_a_record_that_is_too_large_does_not_fail_the_write(tmp_path, caplog):
-    # The record has the name of each field, but this row lacks the one with the long name.
-    Page = TypedDict("Page", {"body": str, "x" * 2_000_000: str}, total=False)
+    class Page(BaseModel):
+        body: str = Field(validation_alias=AliasChoices("body", "x" * 2_000_000))  # only in the record
 
     with neumann.sync.open(tmp_path) as db, caplog.at_level(logging.WARNING, "neumann.client"):
-        db.table("pages", Page).put("a", {"body": "short"})
+        db.table("pages", Page).put("a", Page(body="short"))
         assert db.tables() == ["pages"]
     assert "pages" in caplog.text
 
