@@ -62,6 +62,7 @@ nav:
               - reference/edge-cases/backups.md
               - reference/edge-cases/operations.md
               - reference/edge-cases/sizing.md
+              - reference/edge-cases/older-releases.md
       - Changelog: files/CHANGELOG.md
   - Internals:
       - internals/tour.md
