@@ -147,4 +147,6 @@ async def store_error(request: Request, error: NeumannError) -> JSONResponse:
 
     Any other error is a bug or needs an operator, so the framework logs it, and responds with 500.
     """
-    return JSONResponse({"error": str(error)}, error.http_status)
+    # The text is for the operator only: it names paths, peers and commands.
+    log.warning("%s", error)
+    return JSONResponse({"error": error.code}, error.http_status)

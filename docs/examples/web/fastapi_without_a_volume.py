@@ -20,6 +20,8 @@ from fastapi.responses import JSONResponse
 import neumann
 from neumann.errors import NeumannError, OutcomeUnknown, Paused, TooLarge, Unavailable
 
+log = logging.getLogger(__name__)
+
 HOLD_S = 90  # how long a request waits for the store to open; Render stops the old instance after 60 s
 GRACE_S = 5  # how long a running job may delay `close`, and with it the requests that the successor holds
 
@@ -44,7 +46,7 @@ async def open_and_work() -> None:
         opened.set()
         await db.queue("receipts").work(send_receipt, grace_s=GRACE_S)
     except Exception:
-        logging.getLogger(__name__).exception("the store could not be opened, or its worker has failed")
+        log.exception("the store could not be opened, or its worker has failed")
         try:
             await db.close()  # This uploads the last writes, which the disk does not keep.
         finally:
@@ -83,7 +85,9 @@ async def store_error(request: Request, error: NeumannError) -> JSONResponse:
 
     Any other error is a bug or needs an operator, so the framework logs it, and responds with 500.
     """
-    return JSONResponse({"error": str(error)}, error.http_status)
+    # The text is for the operator only: it names paths, peers and commands.
+    log.warning("%s", error)
+    return JSONResponse({"error": error.code}, error.http_status)
 
 
 @app.post("/carts/{name}/{item}", dependencies=[Depends(wait_until_open)])

@@ -72,8 +72,10 @@ def store_error(error: NeumannError) -> tuple[dict[str, str], int, dict[str, str
 
     Any other error is a bug or needs an operator, so the framework logs it, and responds with 500.
     """
+    # The text is for the operator only: it names paths, peers and commands.
+    app.logger.warning("%s", error)
     headers = {"Retry-After": "5"} if error.http_status == 503 else {}
-    return {"error": str(error)}, error.http_status, headers
+    return {"error": error.code}, error.http_status, headers
 
 
 @app.post("/carts/<name>/<item>")
