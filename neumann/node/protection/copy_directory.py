@@ -15,7 +15,7 @@ from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.format.names import Paths
 from neumann.format.node_files import decode_note, encode_note
-from neumann.remedy import admin_command
+from neumann.remedy import admin_command, reload_or_restart
 
 
 def location_of(config: Config) -> str:
@@ -42,7 +42,7 @@ def loss_remedy(location: str) -> str:
         f"check that {location} is mounted; to see how to put the missing files back: {verify}; "
         f"if they are lost, take a new base backup: {backup}; if another program moves the files on, set "
         "[backup] repo to where they arrive, or let archive_command copy to a directory that is not named "
-        f"{names.WAL}, and reload"
+        f"{names.WAL}, and {reload_or_restart()}"
     )
 
 
