@@ -57,6 +57,7 @@ nav:
               - reference/edge-cases/sql.md
               - reference/edge-cases/transactions-and-queues.md
               - reference/edge-cases/watches-and-locks.md
+              - reference/edge-cases/http.md
               - reference/edge-cases/embedding.md
               - reference/edge-cases/undo.md
               - reference/edge-cases/backups.md

@@ -132,7 +132,7 @@ def test_the_recipe_for_pandas_keeps_every_value_of_a_frame_of_several_batches(t
     (recipe,) = (
         block.text for block in blocks(DOCS / "guides/import-and-export.md") if block.section == "pandas"
     )
-    run_in(tmp_path, recipe)
+    run_in(tmp_path, f"{recipe}\nassert areas.set_index('key').area['berlin'] == 891.1")
 
     # Run it again on more rows than one batch may have, with a gap in each kind of column.
     larger = """
@@ -142,6 +142,7 @@ frame["name"] = frame.n.astype(str).where(frame.n != 2)
 frame["even"] = frame.n % 2 == 0
 """
     replaced, count = re.subn(r"(?m)^frame = .*$", larger, recipe.replace('"data"', '"larger"'))
+    replaced = replaced.replace("SELECT key, area", "SELECT key, third")
     assert count == 1
     run_in(tmp_path, f"{replaced}\npandas.testing.assert_frame_equal(copy, frame)")
 

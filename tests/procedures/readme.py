@@ -3,6 +3,7 @@
     python -m tests.procedures.readme --print SECTION    prints the sh blocks of that section
 
 A console block has lines `$ command`, each followed by the output that it must print, byte for byte.
+Only `...` stands for any text within a line, such as a time.
 Its users include test_readme.py, scripts/compose-test and scripts/bare-install-test.
 """
 
@@ -77,7 +78,8 @@ def check_text(text: str, replaced: Mapping[str, str] | None = None) -> int:
         ended = run(["bash", "-o", "pipefail", "-c", adapted])
         actual = ended.out if ended.out.endswith("\n") else ended.out + "\n"
         assert ended.code == 0, f"$ {adapted}\nended with {ended.code}: {ended.err}"
-        assert actual == output, f"$ {adapted}\nprinted   {actual}the page  {output}"
+        expected = ".*".join(map(re.escape, output.split("...")))
+        assert re.fullmatch(expected, actual), f"$ {adapted}\nprinted   {actual}the page  {output}"
     return len(commands)
 
 

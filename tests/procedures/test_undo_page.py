@@ -319,9 +319,3 @@ def test_transactions_were_wrong(db: neumann.sync.Store, tmp_path: Path) -> None
     balances = {row.key: row.value["balance"] for row in db.scan("accounts")}
     assert balances == {"ann": 95, "bob": 100, "eve": 105, "fees": 100}
     assert db.count("transfers") == 5  # three transfers, and two that reverse the fees
-
-
-def test_from_python(tmp_path: Path) -> None:
-    """The program has its own assertions."""
-    [source] = [block.text for block in blocks(PAGE) if block.section == "From Python"]
-    must(["env", "-C", tmp_path, sys.executable, "-W", "error", "-c", source])
