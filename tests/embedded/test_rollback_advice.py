@@ -20,6 +20,7 @@ from neumann.node.replica.files.space import lower_the_reserve
 from neumann.remedy import NO_FLAGS, NodeFlags, using_flags
 from tests.embedded.driving import run_admin_process
 from tests.support.apps import cluster_settings
+from tests.support.cluster import must
 from tests.support.polling import wait_until
 from tests.support.repositories import created
 
@@ -96,7 +97,7 @@ def test_the_advice_of_the_fenced_members_completes_the_rollback(tmp_path, caplo
             else:
                 assert f"move the contents of {tmp_path / name} away" in accept
                 stores[name].close()
-                (tmp_path / name).rename(tmp_path / f"{name}.old")
+                must(["env", "-C", tmp_path, "sh", "-ec", f"mkdir {name}.old; mv {name}/* {name}.old"])
             start(name)
 
         for db in stores.values():
