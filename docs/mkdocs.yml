@@ -59,8 +59,10 @@ nav:
               - reference/edge-cases/watches-and-locks.md
               - reference/edge-cases/http.md
               - reference/edge-cases/embedding.md
+              - reference/edge-cases/frameworks.md
               - reference/edge-cases/undo.md
               - reference/edge-cases/backups.md
+              - reference/edge-cases/repositories.md
               - reference/edge-cases/operations.md
               - reference/edge-cases/sizing.md
               - reference/edge-cases/older-releases.md

@@ -30,9 +30,8 @@ from tests.support.pages import DOCS, blocks
 from tests.support.polling import wait_until
 from tests.support.repositories import created
 
-GUIDE_DJANGO_SETTINGS, GUIDE_SCHEDULER_PROGRAM = (
-    block.text for block in blocks(DOCS / "guides/frameworks.md")
-)
+GUIDE_BLOCKS = {block.text.partition("\n")[0]: block.text for block in blocks(DOCS / "guides/frameworks.md")}
+"""The blocks of the guide, by their first lines."""
 LATER = datetime(2999, 1, 1, tzinfo=UTC)
 TOO_LARGE = bytes(2**20 + 1)
 
@@ -282,7 +281,7 @@ def run_program(program, directory):
 
 @pytest.mark.release
 def test_a_session_outlives_its_process(tmp_path):
-    setup = f"""{GUIDE_DJANGO_SETTINGS}
+    setup = f"""{GUIDE_BLOCKS["# settings.py"]}
 from django.conf import settings
 settings.configure(CACHES=CACHES, SESSION_ENGINE=SESSION_ENGINE, SECRET_KEY="test")
 from django.contrib.sessions.backends.cache import SessionStore
@@ -296,7 +295,9 @@ from django.contrib.sessions.backends.cache import SessionStore
 
 @pytest.mark.release
 def test_the_leader_runs_the_job(tmp_path):
-    assert run_program(GUIDE_SCHEDULER_PROGRAM, tmp_path) == "the report has run"
+    _, shown_output = GUIDE_BLOCKS["$ python worker.py"].splitlines()
+
+    assert run_program(GUIDE_BLOCKS["# worker.py"], tmp_path) == shown_output
 
 
 @pytest.mark.parametrize("fault", ["removed", "outage"])

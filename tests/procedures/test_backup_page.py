@@ -1,20 +1,19 @@
-"""Runs every block of docs/guides/backup-and-restore.md, on one node and a staging machine.
+"""Runs the commands of docs/guides/backup-and-restore.md, on one node and a staging machine.
 
 A `Site` simulates the page's machines. `site.section` runs the commands of one section, and collects output
-that differs from the page in `site.problems`.
+that differs from the page in `site.problems`. test_pycon.py runs the Python examples.
 """
 
-import sys
 import tomllib
 
 import pytest
 
-from tests.support.cluster import Cluster, must
+from tests.support.cluster import Cluster
 from tests.support.pages import DOCS, blocks
 from tests.support.repositories import created
 from tests.support.site import Site
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release("procedures")
 
 PAGE = DOCS / "guides/backup-and-restore.md"
 
@@ -31,7 +30,6 @@ def wait_protected(cluster):
     cluster.wait_for(is_protected, "a verified backup", timeout_s=200)
 
 
-@pytest.mark.release("procedures")
 def test_the_commands(tmp_path):
     config = tomllib.loads(only_block("toml").replace("/mnt/backup", f"{tmp_path}/backup/backups/neumann"))
     site = Site(tmp_path, PAGE, config)
@@ -60,7 +58,3 @@ def test_the_commands(tmp_path):
         assert not site.problems, "\n".join(site.problems)
     finally:
         site.close()
-
-
-def test_the_program(tmp_path):
-    must([sys.executable, "-c", f"from os import chdir; chdir({str(tmp_path)!r})\n{only_block('python')}"])

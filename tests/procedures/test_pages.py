@@ -13,15 +13,16 @@ pytestmark = pytest.mark.integration
 # Each page's executable languages, and the test that runs those blocks.
 EXECUTED = {
     "guides/applications.md": {"python"},  # tests/embedded/test_applications_page.py
-    "guides/backup-and-restore.md": {"console", "python", "toml"},  # test_backup_page.py
+    "guides/backup-and-restore.md": {"console", "toml"},  # test_backup_page.py
     "guides/embedding.md": {"python", "sh"},  # tests/embedded/test_pages.py
     "guides/monitoring.md": {"python"},  # tests/embedded/test_pages.py
     "guides/without-a-volume.md": {"console", "python", "sh"},  # tests/embedded/test_applications_page.py
-    "guides/frameworks.md": {"python"},  # tests/contrib/test_frameworks.py
+    "reference/edge-cases/embedding.md": {"python"},  # tests/embedded/test_applications_page.py
+    "guides/frameworks.md": {"console", "python"},  # tests/contrib/test_frameworks.py
     "guides/http.md": {"console", "haproxy", "js", "nginx"},  # test_http_page.py, test_balancers.py
     "guides/import-and-export.md": {"console", "python"},  # test_import_page.py, embedded/test_projects.py
     "guides/standard-tools.md": {"bash", "console", "toml"},  # test_standard_tools_page.py
-    "guides/repositories.md": {"python", "sh", "toml"},  # test_repositories_page.py
+    "guides/repositories.md": {"console", "python", "sh", "toml"},  # test_repositories_page.py
     "guides/undo.md": {"console", "python"},  # test_undo_page.py
     "runbook.md": {"console", "python", "toml"},  # test_runbook_page.py, test_full_disk.py
     "internals/tour.md": {"python", "sh"},  # test_tour.py

@@ -1,13 +1,15 @@
 """Runs the blocks of docs/guides/repositories.md against an S3 server on loopback.
 
-They cover a versioned bucket, a lifecycle rule, and an encrypted copy of a repository.
+They cover the set-up of S3 and ssh, a versioned bucket, a lifecycle rule, and encryption.
 """
 
 import json
 import os
+import re
 import shlex
 import sys
 import time
+import tomllib
 from datetime import UTC, datetime
 
 import botocore.session
@@ -20,8 +22,17 @@ from tests.support.cluster import BIN, Cluster, must
 from tests.support.pages import DOCS, blocks
 from tests.support.ports import free_ports
 from tests.support.repositories import created
+from tests.support.site import pattern
 
 pytestmark = pytest.mark.integration
+
+PAGE = DOCS / "guides/repositories.md"
+
+
+def block_with(word):
+    """Return the text of the page's only block that contains `word`."""
+    [text] = [block.text for block in blocks(PAGE) if word in block.text]
+    return text
 
 
 @pytest.fixture
@@ -29,11 +40,15 @@ def run_block(tmp_path, monkeypatch):
     """A function `run(word, replaced)` that runs the page's only block that contains `word`.
 
     The block's paths lead below `tmp_path`, and `replaced` has further pairs of printed and actual text.
-    A configuration block is written to a file and checked.
+    A configuration block is written to a file and checked. The commands of a console block must print
+    what the page shows.
     """
 
+    def bash(script):
+        return must(["env", "-C", tmp_path, "bash", "-ec", script], {"PATH": f"{BIN}:{os.environ['PATH']}"})
+
     def run(word, replaced=()):
-        [text] = [block.text for block in blocks(DOCS / "guides/repositories.md") if word in block.text]
+        text = block_with(word)
         replacements = {
             "aws ": f"{shlex.join(remotes.aws_command())} ",
             "deploy/": f"{DOCS.parent}/deploy/",
@@ -46,12 +61,18 @@ def run_block(tmp_path, monkeypatch):
         if text.startswith("[backup]"):
             (tmp_path / "config.toml").write_text(f'[node]\nid = "n1"\ndata_dir = "{tmp_path}/n1"\n{text}')
             monkeypatch.setenv("NEUMANN_CONFIG", str(tmp_path / "config.toml"))  # Later commands read it.
-            text = "neumann-admin config-check config.toml"
+            bash("neumann-admin config-check config.toml")
         elif text.startswith("import "):
             # A base installation lacks the packages of the commands.
             program = f"import sys\nsys.modules.update(click=None, aiohttp=None)\n{text}"
-            text = shlex.join([sys.executable, "-c", program])
-        must(["env", "-C", tmp_path, "bash", "-ec", text], {"PATH": f"{BIN}:{os.environ['PATH']}"})
+            bash(shlex.join([sys.executable, "-c", program]))
+        elif text.startswith("$ "):
+            # A trailing backslash continues a command. The lines up to the next prompt are its output.
+            for command, shown in re.findall(r"(?m)^\$ ((?:.*\\\n)*.*\n)((?:(?!\$ ).*\n)*)", text):
+                output = bash(command)
+                assert pattern(shown).fullmatch(output), f"{command}printed\n{output}"
+        else:
+            bash(text)
 
     for key, port in zip(("LISTEN", "ADMIN_LISTEN"), free_ports(2), strict=True):
         monkeypatch.setenv(f"NEUMANN_NODE__{key}", f"127.0.0.1:{port}")  # commands look for a running node
@@ -67,6 +88,66 @@ def back_up_one_row(directory, location):
         db.backup(location)
 
 
+def set_up_s3(run_block, tmp_path, monkeypatch):
+    """Follow the page from an account without a bucket to an empty repository."""
+    programs.require("aws")
+    must(["env", "-C", tmp_path, *remotes.aws_command(), "s3", "rb", f"s3://{remotes.BUCKET}"])
+    run_block("s3 mb")
+
+    exports = block_with("export ").replace("https://s3.example.com", os.environ["AWS_ENDPOINT_URL"])
+    for line in must(["bash", "-ec", f"{exports}env | grep ^AWS_"]).splitlines():
+        monkeypatch.setenv(*line.split("=", 1))
+    run_block("repo-create --repo s3:")
+
+
+@pytest.mark.release("procedures")
+def test_an_embedded_store_is_set_up_on_s3(run_block, monkeypatch):
+    set_up_s3(run_block, tmp_path, monkeypatch)
+
+    run_block("neumann.sync.open")
+
+    run_block("get cities berlin")  # It must print the program's row.
+
+
+@pytest.mark.release("procedures")
+def test_a_server_is_set_up_on_s3(run_block, tmp_path, monkeypatch):
+    for key in ("LISTEN", "ADMIN_LISTEN"):  # These would override the node's own addresses.
+        monkeypatch.delenv(f"NEUMANN_NODE__{key}")
+    set_up_s3(run_block, tmp_path, monkeypatch)
+    [config] = [block.text for block in blocks(PAGE) if (block.section, block.language) == ("S3", "toml")]
+
+    with Cluster(tmp_path, ["n1"], tomllib.loads(config)) as cluster:
+        cluster.start("--bootstrap")
+        monkeypatch.setenv("NEUMANN_CONFIG", str(cluster["n1"].config))
+        run_block("archive-check")
+
+
+@pytest.mark.release("procedures")
+def test_a_repository_is_created_over_ssh(run_block, tmp_path, monkeypatch):
+    (tmp_path / "sshd").mkdir()
+    with remotes.ssh_host(tmp_path / "sshd") as host:
+        monkeypatch.setenv("NEUMANN_SSH", host.environ["NEUMANN_SSH"])
+        run_block("repo-create --repo backup:", [("backup:/backups/", f"backup:{tmp_path}/")])
+
+    assert any((tmp_path / "neumann").iterdir())
+
+
+@pytest.mark.release("procedures")
+def test_the_key_is_changed(run_block, tmp_path):
+    location = "s3://backups/neumann"
+    (tmp_path / "etc").mkdir()
+    run_block("key-create /etc")
+    run_block("encryption_key_file = ")
+    old_key = tmp_path / "etc/backup.key"
+    with neumann.sync.open(tmp_path / "data", protect=created(location), encryption_key_file=old_key) as db:
+        db.put("cities", "berlin", "DE")
+
+    run_block("key-change")
+
+    with neumann.Repository(location, encryption_key_file=tmp_path / "new.key").open_at("latest") as restored:
+        assert restored.get("cities", "berlin").value == "DE"
+
+
 @pytest.mark.release
 def test_a_versioned_bucket_survives_the_deletion_of_every_object(run_block, tmp_path, monkeypatch):
     programs.require("aws", "jq", "rclone")
@@ -77,7 +158,7 @@ def test_a_versioned_bucket_survives_the_deletion_of_every_object(run_block, tmp
     time.sleep(2.01 - time.time() % 1)  # object versions have times in whole seconds
     before = f"{datetime.now(UTC):%FT%TZ}"
     time.sleep(1.01)
-    must([*remotes.aws_command(), "s3", "rm", "--recursive", "s3://backups/neumann"])
+    must(["env", "-C", tmp_path, *remotes.aws_command(), "s3", "rm", "--recursive", "s3://backups/neumann"])
 
     # The page's rclone command recovers the objects as they were at that time.
     remote = {
@@ -119,7 +200,7 @@ def test_the_lifecycle_rule_is_added_to_the_existing_ones(run_block):
 
 
 @pytest.mark.parametrize(
-    ("creation", "conversion"), [("key-create", "backup-copy"), ("key_create", "copy_to")]
+    ("creation", "conversion"), [("key-create /etc", "backup-copy"), ("key_create", "copy_to")]
 )
 def test_a_plain_repository_gets_an_encrypted_copy(run_block, tmp_path, creation, conversion):
     back_up_one_row(tmp_path / "data", str(tmp_path / "backup"))
@@ -141,7 +222,7 @@ def test_a_running_node_switches_to_the_encrypted_copy(run_block, tmp_path, monk
     plain, key_file = tmp_path / "backup", tmp_path / "etc/backup.key"
     created(plain)
     key_file.parent.mkdir()
-    run_block("key-create")
+    run_block("key-create /etc")
 
     with Cluster(tmp_path, ["n1"], {"backup": {"protect": str(plain)}}) as cluster:
         node = cluster["n1"]

@@ -149,6 +149,8 @@ def test_the_page(site: StandardToolsSite) -> None:
     for number in range(20):
         site.put(f"k{number:02}", number)
 
+    site.section("Archive the log")
+
     # Take each kind of backup, check them, and run the expiry.
     site.run(SNAPSHOT)
     site.section("Copy a snapshot")
