@@ -101,7 +101,7 @@ def set_up_s3(run_block, tmp_path, monkeypatch):
 
 
 @pytest.mark.release("procedures")
-def test_an_embedded_store_is_set_up_on_s3(run_block, monkeypatch):
+def test_an_embedded_store_is_set_up_on_s3(run_block, tmp_path, monkeypatch):
     set_up_s3(run_block, tmp_path, monkeypatch)
 
     run_block("neumann.sync.open")
