@@ -149,6 +149,10 @@ class Worker:
 
         self._table.update(key, replace, keep_expiry=True)
 
+    def rewrite(self, key):
+        """Write back the very object that was read."""
+        self._table.update(key, lambda row: row, keep_expiry=True)
+
     def items(self):
         return {row.key: self._item_of(row.value) for row in self._table.scan()}
 
@@ -207,6 +211,20 @@ def test_a_backfill_stores_a_generated_default_that_old_workers_keep(db, library
     old.change("ann", lambda item: {})
 
     assert new.items() == backfilled
+
+
+@pytest.mark.parametrize("place", PLACES)
+@pytest.mark.parametrize("library", ["dataclass", "pydantic"])
+def test_a_backfill_stores_a_constant_default(db, library, place):
+    """Bug: a dataclass that was read and written back unchanged did not store it, so SQL stayed refused."""
+    table = uuid4().hex
+    Worker(db, table, Release({"n": int}), library, place).create("ann", 1)
+    new = Worker(db, table, Release({"n": int, "m": (int, 7)}), library, place)
+
+    new.rewrite("ann")
+
+    without_default = Worker(db, table, Release({"n": int, "m": int}, read=read_renamed), library, place)
+    assert without_default.numbers() == {"ann": 7}
 
 
 @pytest.mark.parametrize("place", PLACES)
