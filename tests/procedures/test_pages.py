@@ -28,12 +28,10 @@ EXECUTED = {
     "internals/tour.md": {"python", "sh"},  # test_tour.py
     "internals/performance.md": {"sh"},  # tests/bench/test_page.py
     "guides/python.md": {"python"},  # test_python.py
-    "guides/rows.md": {"python"},  # test_python.py
-    "guides/typed-tables.md": {"python"},  # test_python.py
     "guides/transactions.md": {"python"},  # test_python.py
-    "guides/queues.md": {"python"},  # test_python.py
+    "guides/queues.md": {"console", "python"},  # test_python.py
     "guides/watches-and-locks.md": {"python"},  # test_python.py
-    "guides/sql.md": {"python"},  # test_python.py
+    "guides/sql.md": {"console"},  # test_python.py
     "start.md": {"console", "python", "toml"},  # test_tutorial.py
     "guides/deploy.md": {"console", "toml"},  # test_{deploy,runbook}_page.py
     "guides/kubernetes.md": {"sh"},  # tests/campaigns/kubernetes

@@ -6,6 +6,7 @@ fails or the cluster is restored. They share one cluster, except for the test th
 
 import asyncio
 import re
+import shlex
 import signal
 import sys
 from collections.abc import Iterator
@@ -17,16 +18,18 @@ import pytest
 import neumann
 import neumann.sync
 from neumann.errors import ConditionFailed, NeumannError, TimelineChanged, WrongHistory
-from tests.support.cluster import Cluster, must
+from tests.support.cluster import BIN, Cluster, must
 from tests.support.pages import DOCS, blocks
+from tests.support.site import dialogue, pattern
 from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
 ROOT = DOCS.parent
 PRINTED_ADDRESSES = "h1:7878,h2:7878,h3:7878"
-TOPICS = ("python", "rows", "typed-tables", "transactions", "queues", "watches-and-locks", "sql")
+TOPICS = ("python", "transactions", "queues", "watches-and-locks")
 GUIDES = [DOCS / f"guides/{topic}.md" for topic in TOPICS]
+"""Those that have whole programs. test_pycon.py runs the examples with a prompt."""
 EXAMPLES = sorted(set((DOCS / "examples").glob("*.py")) - {DOCS / "examples/raft.py"})
 """Those that use a store. tests/raft/test_example.py runs the other one."""
 
@@ -92,6 +95,22 @@ def test_the_blocks(page: Path, cluster: Cluster, tmp_path: Path) -> None:
         assert "h1:" not in program
         directory.mkdir(exist_ok=True)
         must(["env", "-C", directory, sys.executable, "-W", "error", "-c", program])
+
+
+@pytest.mark.release("procedures")
+@pytest.mark.parametrize("topic", ["sql", "queues"])
+def test_the_commands_read_the_store_of_the_examples(topic: str, tmp_path: Path) -> None:
+    page = DOCS / f"guides/{topic}.md"
+    must(
+        ["env", "-C", tmp_path, sys.executable, "-m", "tests.support.pycon", page], {"PYTHONPATH": str(ROOT)}
+    )
+    commands = [typed for block in blocks(page) if block.language == "console" for typed in dialogue(block)]
+    assert commands
+
+    for typed in commands:
+        program, *arguments = shlex.split(typed.command)
+        output = must(["env", "-C", tmp_path, BIN / program, *arguments])
+        assert pattern(typed.printed).fullmatch(output), output
 
 
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)

@@ -279,13 +279,14 @@ def test_busy_rows_neither_starve_a_revert_of_fields_nor_lose_a_write(db, monkey
 def test_the_recipe_for_a_unique_field_makes_a_revert_see_that_the_value_is_taken(tmp_path, monkeypatch):
     """Bug: the guide checked with `find`, so the revert of a deletion left two accounts with one address."""
     page = blocks(DOCS / "guides/transactions.md")
-    (recipe,) = (block.text for block in page if block.section == "Keeping a field unique")
+    recipe, _session = (block.text for block in page if block.section == "Keeping a field unique")
     monkeypatch.chdir(tmp_path)
     defined = {}
-    exec(recipe, defined)  # It registers "ann".
+    exec(recipe, defined)
     repository = neumann.Repository(created(tmp_path / "backups"))
 
     with neumann.sync.open("data", protect="backups") as db:
+        assert db.transact(lambda tx: defined["register"](tx, "ann", "Ann@Example.org"))
         db.wait_protected()
         with neumann.sync.open("data", writer="cleanup") as script:
             script.batch([neumann.Delete("users", "ann"), neumann.Delete("emails", "ann@example.org")])
