@@ -50,6 +50,7 @@ GROUPS = {
         "sql_filter",
         "sql_join",
         "imports",
+        "exports",
         "queue_shared",
     ),
     "memory and disk space": (
