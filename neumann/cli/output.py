@@ -35,9 +35,9 @@ _BAR_COLUMNS = 79
 """The width that a progress line should fit. One that wraps cannot be redrawn, and would fill the screen."""
 _CLEAR_LINE = "\r\x1b[K"
 _UNITS = ("B", "KB", "MB", "GB", "TB")
-_CONTROL = re.compile(r"(?!\x1b\[[01]m)[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+_CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff](?<!\x1b(?=\[[01]m))")
 """Characters that would control a terminal, or reorder what it shows. The sequences that turn bold on and off
-are exempt, because `table` uses them."""
+are exempt, because `table` uses them. That exemption comes last, because a leading one slows the search."""
 
 
 # --- the standard streams ------------------------------------------------------------------------

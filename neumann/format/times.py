@@ -8,6 +8,7 @@ _TWO_DIGITS = tuple(f"{number:02}" for number in range(60))
 """A scan of SQL may format the time of each row, and a format specification is slow."""
 
 
+@lru_cache(256)  # All rows of a batch have one time.
 def time_text(time_ns: int, digits: int = 9) -> str:
     """Format a time like `2024-01-15T10:29:59.981000000Z`, with `digits` digits after the point.
 

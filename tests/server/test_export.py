@@ -1,8 +1,10 @@
 """POST /export streams several tables from one state, on a real node."""
 
+import base64
 import json
 from contextlib import AsyncExitStack
 
+import msgpack
 import pytest
 
 from neumann.node.reads import exports
@@ -29,6 +31,17 @@ async def test_each_table_has_a_last_page(web: Web, monkeypatch: pytest.MonkeyPa
 
     expected = [("neumann_expiry", [], True), ("t", [0, 1], False), ("t", [2], True), ("empty", [], True)]
     assert pages_in(reply.body) == expected
+
+
+async def test_with_its_header_a_page_has_packed_rows(web: Web) -> None:
+    revision = (await web.request("PUT", "/kv/t/k", {"Fläche": 119})).body["revision"]
+
+    headers = {"X-Neumann-Packed-Rows": "true"}
+    async with web.session.post(f"{web.url}/export", json={"tables": ["t"]}, headers=headers) as response:
+        last_page = json.loads((await response.text()).rpartition("data: ")[2])
+
+    [(key, packed, row_revision, _)] = msgpack.unpackb(base64.b64decode(last_page["rows"]))
+    assert (key, msgpack.unpackb(packed), row_revision) == ("k", {"Fläche": 119}, revision)
 
 
 async def test_later_pages_lack_later_writes(web: Web) -> None:

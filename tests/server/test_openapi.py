@@ -384,6 +384,7 @@ async def test_documented_headers_have_an_effect(web: Web) -> None:
         (("GET", row_path), "If-None-Match"),
         (("POST", "/kv"), "X-Neumann-Session"),
         (("POST", "/kv"), "X-Neumann-Writer"),
+        (("POST", "/export"), "X-Neumann-Packed-Rows"),  # test_export.py shows its effect.
     }
 
     # X-Neumann-Session: a repeated serial gets the same reply. A new serial runs the insert again, which

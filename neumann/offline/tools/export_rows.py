@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from typing import NamedTuple
 
+import msgpack
+
 from neumann.errors import BadInput, NotFound
 from neumann.format import values
 from neumann.offline.tools.export_sources import Expiries, Row, Source
@@ -19,6 +21,8 @@ from neumann.offline.tools.streams import spool
 from neumann.progress import Progress, no_progress
 
 _NEEDS_QUOTES = re.compile(r'[",\r\n]')
+_json_text = json.JSONEncoder(ensure_ascii=False, check_circular=False).encode
+"""`json.dumps` would build this encoder again for each call."""
 
 
 class Exported(NamedTuple):
@@ -91,15 +95,17 @@ def _json_line(row: Row) -> str:
     fields = row._asdict()
     if row.expires_in is None:
         del fields["expires_in"]
-    return f"{json.dumps(fields, ensure_ascii=False)}\n"
+    return f"{_json_text(fields)}\n"
 
 
 def _csv_lines(rows: Iterable[Row], raw: bool) -> Iterator[str]:
     """Yield the header line, and then a line for each row.
 
-    The columns are known only after the last row, so the rows pass through a temporary file.
+    The columns are known only after the last row, so the lines pass through a temporary file. A column
+    that appears later goes to the right, so an earlier line lacks only commas at its end.
     """
     columns: dict[str, None] = {}  # A set that keeps the order of first appearance.
+    pack = msgpack.Packer().pack
     with spool() as spooled:
         for row in rows:
             # A tagged value, such as bytes, only looks like a map in JSON (see format/values.py).
@@ -111,25 +117,32 @@ def _csv_lines(rows: Iterable[Row], raw: bool) -> Iterator[str]:
                 raise BadInput(message, remedy="export JSON Lines: omit --csv")
             if row.expires_in is not None:
                 fields = {**fields, EXPIRES_COLUMN: row.expires_in}
-            columns.update(dict.fromkeys(fields))
-            spooled.write(f"{json.dumps([row.key, fields])}\n")
+
+            if not fields.keys() <= columns.keys():
+                columns.update(dict.fromkeys(fields))
+            line = _csv_line(row.key, map(fields.get, columns), raw)
+            spooled.write(pack((line, len(columns))))
 
         spooled.seek(0)
-        yield _csv_line("key", columns, raw)
-        for line in spooled:
-            key, fields = json.loads(line)
-            yield _csv_line(key, map(fields.get, columns), raw)
+        yield _csv_line("key", columns, raw) + "\n"
+        for line, width in msgpack.Unpacker(spooled, max_buffer_size=0):  # 0 lifts the limit on a line.
+            yield f"{line}{',' * (len(columns) - width)}\n"
 
 
 def _csv_line(key: str, cells: Iterable[object], raw: bool) -> str:
-    """Format one CSV line. A cell that is not text is written as JSON, and None as an empty cell."""
-    texts = [key if raw else escape_key(key)]
+    """Format one CSV line without its end. A cell that is not text becomes JSON, and None an empty cell."""
+    texts = [_quoted(key if raw else escape_key(key))]
     for cell in cells:
-        if isinstance(cell, str):
-            texts.append(cell if raw else escape(cell))
+        if type(cell) is str:
+            texts.append(_quoted(cell if raw else escape(cell)))
+        elif type(cell) in (int, float):  # This equals their JSON, because NaN and infinity have tags.
+            texts.append(repr(cell))
         else:
-            texts.append("" if cell is None else json.dumps(cell, ensure_ascii=False))
+            texts.append("" if cell is None else _quoted(_json_text(cell)))
+    return ",".join(texts)
 
+
+def _quoted(text: str) -> str:
+    """Put a cell in quotes if it needs them."""
     # csv.writer is not used: it leaves a bare carriage return unquoted, unless lines end with one.
-    quoted = ('"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text for text in texts)
-    return ",".join(quoted) + "\n"
+    return '"' + text.replace('"', '""') + '"' if _NEEDS_QUOTES.search(text) else text

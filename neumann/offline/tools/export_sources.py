@@ -16,6 +16,7 @@ from neumann.backup.archive.targets import parse_time
 from neumann.format import command, values
 from neumann.format.command import EXPIRY_TABLE, prefix_end, row_key, split_row_key
 from neumann.format.history import History
+from neumann.format.packed_json import to_json
 from neumann.format.times import NS_PER_S, time_text
 
 if TYPE_CHECKING:  # short commands such as `get` import this module and must not load the store
@@ -34,6 +35,11 @@ class Row(NamedTuple):
     revision: int
     time: str
     expires_in: float | None = None
+
+
+def row_from_packed(table: str, key: str, packed: bytes, revision: int, time_ns: int) -> Row:
+    """Return the row that a node stores with this packed value."""
+    return Row(table, key, to_json(packed), revision, time_text(time_ns))
 
 
 class SourceTime(NamedTuple):
@@ -88,13 +94,11 @@ class ViewSource:
         for run in self._view.runs(start, prefix_end(start)):
             for address, packed, revision, time_ns in zip(*run, strict=True):
                 assert packed is not None, "a view has no deleted rows"
-                yield Row(*split_row_key(address), values.to_json(packed), revision, time_text(time_ns))
+                yield row_from_packed(*split_row_key(address), packed, revision, time_ns)
 
     def get(self, table: str, key: str) -> Row | None:
         packed, revision, time_ns = self._view.get(row_key(table, key)) or (None, 0, 0)
-        if packed is None:
-            return None
-        return Row(table, key, values.to_json(packed), revision, time_text(time_ns))
+        return None if packed is None else row_from_packed(table, key, packed, revision, time_ns)
 
     def one_state(self, tables: Sequence[str], prefix: str) -> Generator[Iterator[Row]]:
         yield self.rows(EXPIRY_TABLE, "")
