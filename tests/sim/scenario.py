@@ -101,6 +101,8 @@ EVENTS = (
     *meeting.EVENTS,
     *rehearsal.EVENTS,
     "watched",
+    "cached",
+    "listed pages",
     "turns",
     "cancelled turns",
     "late writes",

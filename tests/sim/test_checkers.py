@@ -29,7 +29,7 @@ from tests.sim.checkers.matches import Matches
 from tests.sim.checkers.promises import Promises
 from tests.sim.checkers.segments import SealedSegments
 from tests.sim.checkers.violation import Violation
-from tests.sim.checkers.watching import Seen, check_watched
+from tests.sim.checkers.watching import Seen, check_cached, check_watched
 from tests.sim.disk import SimDisk
 from tests.sim.model import APPLIED, CONDITION_FAILED
 
@@ -388,3 +388,31 @@ def test_a_watcher_and_the_log(revisions: tuple[int, ...], violation: str) -> No
 
     with pytest.raises(Violation, match=violation) if violation else nullcontext():
         check_watched(committed, "w", table="t", after=0, seen=seen)
+
+
+@pytest.mark.parametrize(
+    ("changes", "violation"),
+    [
+        pytest.param([(1, "a", 0), (2, "b", 2), (3, "a", 3), (4, "-b", 4)], "", id="every change"),
+        pytest.param([(3, "a", 0), (2, "b", 2)], "", id="a listing with a newer row"),
+        pytest.param([(3, "a", 2)], "", id="a listing without a row that is deleted later"),
+        pytest.param([(2, "b", 2)], "row a is outdated", id="a lost row"),
+        pytest.param([(1, "a", 0), (2, "b", 3)], "row a is outdated", id="a lost put"),
+        pytest.param([(2, "b", 0), (3, "a", 4)], "row b is outdated", id="a lost delete"),
+        pytest.param([(1, "a", 1), (1, "a", 1)], "twice", id="a duplicate"),
+        pytest.param([(2, "a", 0)], "does not have", id="not in the log"),
+    ],
+)
+def test_a_cache_and_the_log(changes, violation):
+    """The log puts a, b and a, and deletes b. A change is (revision, key, since), and "-b" is a delete."""
+    value = command.pack_value(0)
+    writes = [command.encode_put("t", key, value) for key in "aba"]
+    writes.append(command.encode_batch([(command.DELETE, "t", "b", None, None)]))
+    committed = committed_by_n1(frame_after(BASE, writes))
+    cached = [
+        ((revision, key.removeprefix("-"), None if key.startswith("-") else value), since)
+        for revision, key, since in changes
+    ]
+
+    with pytest.raises(Violation, match=violation) if violation else nullcontext():
+        check_cached(committed, "w", "t", cached)
