@@ -145,7 +145,7 @@ INCIDENTS: dict[str, Callable[[], Outcome]] = {
     "Both are lost": lose_both,
     "A backup is corrupt": corrupt_backup,
     "All writes since": regret_migration,
-    "The same, without a volume": regret_migration_without_volume,
+    "An application without a volume": regret_migration_without_volume,
     "The end of the log is lost": corrupt_end_of_log,
     "Two instances overlapped": overlap,
     "You have removed `protect`": remove_protect,

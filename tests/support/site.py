@@ -31,8 +31,10 @@ _PROMPT = re.compile(r"^((?:\w+ )*\w+)\$ ", re.MULTILINE)
 _SYSTEMCTL = re.compile(r"systemctl (start|stop|restart) neumann")
 _READER_ENDED = 141  # `tar -t ... | head`: tar gets SIGPIPE
 
-# A line of output that means failure, such as `code: text`. Three labels of normal output are exempt.
-_FAILURE_LINE = re.compile(r"DOWN |PROBLEM |(?!cluster:|protection:|backups:)[\w-]+: |Unknown options")
+# A line of output that means failure, such as `code: text`. The labels of a healthy status are exempt.
+_FAILURE_LINE = re.compile(
+    r"DOWN |PROBLEM |(?!(?:cluster|members|snapshot|protection|backups):)[\w-]+: |Unknown options"
+)
 
 # A unit varies with its number, so it matches any word too.
 _UNITS = {"B", "KB", "MB", "GB", "s"}
