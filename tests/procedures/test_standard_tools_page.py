@@ -155,13 +155,15 @@ def test_the_page(site: StandardToolsSite) -> None:
     site.run(SNAPSHOT)
     site.section("Copy a snapshot")
     site.must_run_recipe("Copy a snapshot", "n1")
-    site.must_run_recipe("Pack all snapshots during a pause", "n1")
-    site.must_run_recipe("Create a full backup", "n1")
+    for section in ("Pack all snapshots during a pause", "Create a full backup"):
+        site.must_run_recipe(section, "n1")
+        site.section(section)
     backed_up = site.rows(site.cluster)
     site.put("later", 1)
     site.section("Check the data")
     site.run(CHECKS)
     site.must_run_recipe("Delete old backups", "backup")
+    site.section("Delete old backups")
 
     # Restore to a whole second just before an accident: as the page does it, and with the original lines.
     before_accident = site.rows(site.cluster)
