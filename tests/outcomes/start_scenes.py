@@ -214,6 +214,12 @@ def repository(past: str, since: str) -> Scene:
             return _run(origin, "a", writes=3)
         case "reader-retired":
             return _after(origin._replace(disk=directory("closed").disk), "a", _retire_readers)
+        case "own-retired":
+            return _retire(origin, origin.timeline)
+        case "own-retired-parent-continued":
+            return _run(
+                repository(past, "own-retired")._replace(disk=directory("closed").disk), "a", writes=1
+            )
         case "reader":
             return _run(origin.on_empty_disk(), "b", writes=0)
         case "killed-reader":

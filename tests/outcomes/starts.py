@@ -28,6 +28,9 @@ repository, since the directory has last used it
                    It was continued first, and the successor has restored that later state.
     conflict       It was continued, and has a successor too.
     reader-retired The directory of the first timeline has returned, and has retired the reader.
+    own-retired    An operator has retired the directory's timeline, although it has no rival.
+    own-retired-parent-continued
+                   After that, the directory of the first timeline has returned, and has taken a write.
     new, missing   It was just created, or is not there.
     foreign        Another cluster has used it.
     own-claim, foreign-claim
@@ -309,6 +312,12 @@ QUESTIONS = (
         "The directory is on a later timeline",
         directory="reader reader-unsent",
         repository="same reader-retired",
+        settings="restore protect",
+    ),
+    _question(
+        "An operator has retired the directory's timeline, perhaps by mistake",
+        directory="successor reader",
+        repository="own-retired own-retired-parent-continued",
         settings="restore protect",
     ),
     _question(
