@@ -21,6 +21,7 @@ from neumann.env import Clock, Disk, IoThread
 from neumann.env.files import FREE_SPACE, is_full
 from neumann.env.interfaces import Lock
 from neumann.env.loggers import get_logger
+from neumann.env.owner import ownership_remedy
 from neumann.errors import DiskFull, InUse, RefusedByState, StorageFailed, directory_lost
 from neumann.format import names
 from neumann.format.names import Paths
@@ -235,7 +236,7 @@ def explaining_errors(paths: Paths) -> Iterator[None]:
     except PermissionError as error:
         raise RefusedByState(
             f"{paths.root} can't be written: {error}",
-            remedy="chown -R it to the user that runs neumann",
+            remedy=ownership_remedy(paths.root),
         ) from error
     except (FileNotFoundError, NotADirectoryError) as error:
         if error.filename not in (paths.root, paths.lock):
