@@ -3,6 +3,7 @@
 It may also be a spool that another program empties, or have log whose backups are elsewhere and which a job
 prunes. Both look like a loss. So it counts as a repository only once this node has seen it restorable, with a
 backup beside the log. The note raft/restorable remembers that, because a wiped directory no longer shows it.
+Each node has its own note, in any role: a replicated row would be wrong where the path is on a node's disk.
 """
 
 import contextlib

@@ -9,11 +9,14 @@ be killed if the mount hangs.
 """
 
 import asyncio
+import contextlib
 import shlex
+from collections.abc import AsyncIterator
 
 from neumann.backup.archive import copy_command
 from neumann.backup.archive.command import substitute
 from neumann.config import Config
+from neumann.env.interfaces import CommandEnd
 from neumann.env.loggers import get_logger
 from neumann.format import names
 from neumann.format.backup_setup import MISSING, UNCHECKED, UNRESPONSIVE, UNWRITABLE
@@ -86,23 +89,40 @@ class DirectoryWatch:
         The call lasts as long as its shell, so shells cannot pile up on a hung mount.
         """
         script = _SCRIPT.format(files=" ".join(files))
-        shell = asyncio.ensure_future(self._node.env.run_command(script, self._node.paths.root, _KILL_S))
-        try:
+        async with _running_shell(self._node, script) as shell:
             await asyncio.wait([shell], timeout=_INTERVAL_S_MIN)
             if not shell.done():
                 self.obstacles = (UNRESPONSIVE,)
             end = await asyncio.shield(shell)
-        finally:
-            was_running = shell.cancel()
-            if was_running:
-                await asyncio.wait([shell], timeout=_EXIT_S)
-                shell.cancel()  # Stop waiting: on a hung mount, even a killed process may not end.
 
         if end.status in _RESULTS:
             self.obstacles = _RESULTS[end.status]
         elif end.reason != "timeout" and self.obstacles != (UNCHECKED,):
             self.obstacles = (UNCHECKED,)
             _log.warning("this node could not check its archive directory: %s", end.stderr_tail or end.reason)
+
+
+async def sees_snapshot(node: Node, location: str) -> bool:
+    """Return whether a local repository is known to have a snapshot. The call lasts as long as its shell.
+
+    A thread that is stuck in a hung mount would keep the node's process from exiting, and a shell does not.
+    """
+    script = f"ls -d {shlex.quote(location)}/{names.SNAPSHOTS}/[0-9]*-*[0-9]"
+    async with _running_shell(node, script) as shell:
+        return (await asyncio.shield(shell)).reason == "ok"
+
+
+@contextlib.asynccontextmanager
+async def _running_shell(node: Node, script: str) -> AsyncIterator[asyncio.Future[CommandEnd]]:
+    """Run a script that may hang, and kill it at the end of the block. Await it through `asyncio.shield`."""
+    shell = asyncio.ensure_future(node.env.run_command(script, node.paths.root, _KILL_S))
+    try:
+        yield shell
+    finally:
+        was_running = shell.cancel()
+        if was_running:
+            await asyncio.wait([shell], timeout=_EXIT_S)
+            shell.cancel()  # Stop waiting: on a hung mount, even a killed process may not end.
 
 
 def _newest_archived(replica: Replica | None) -> str:
