@@ -11,6 +11,7 @@ and archives a row, and takes a verified backup.
 import asyncio
 import shlex
 import shutil
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -214,12 +215,14 @@ def test_retiring_a_staging_timeline_restores_latest(staged, tmp_path, productio
     # The remedy names the staging timeline. Only that one can be retired, also by a prefix of its id.
     assert standing_of(repository, production_timeline).problem.remedy.endswith(f" {staging_timeline}")
     with pytest.raises(RefusedByState):
-        retire.retire(repository, [str(production_timeline)], T0, running=str(production_timeline))
+        retire.retire(
+            repository, [str(production_timeline)], time.time_ns(), running=str(production_timeline)
+        )
     prefix = str(staging_timeline)[:6]
-    retired = retire.retire(repository, [prefix], T0, running=str(production_timeline))
+    retired = retire.retire(repository, [prefix], time.time_ns(), running=str(production_timeline))
     assert retired == [staging_timeline]
     with pytest.raises(RefusedByState):
-        retire.retire(repository, [str(production_timeline)], T0)
+        retire.retire(repository, [str(production_timeline)], time.time_ns())
 
     assert standing_of(repository, production_timeline).problem is None
     assert repository.find("latest").manifest.history.timeline == production_timeline
@@ -248,7 +251,7 @@ def test_retiring_a_staging_timeline_resumes_retention(staged):
     assert staging_timeline in expire_twice(months, Running(production_timeline)).held
 
     # After the retirement, expiry is held only beside a node of the retired timeline.
-    retire.retire(months.repository(), [staging_timeline], T0)
+    retire.retire(months.repository(), [staging_timeline], time.time_ns())
     before = files_in(months.path)
     assert expire_twice(months, Running(staging_timeline)).held
     assert files_in(months.path) == before
@@ -285,7 +288,7 @@ def test_a_retired_parent_still_has_the_times_before_the_fork(staged):
     child = staging.manifest.history.timeline
     assert standing_of(repository, child).problem.remedy.endswith(f" {parent}")
 
-    retire.retire(repository, [str(parent)], T0)
+    retire.retire(repository, [str(parent)], time.time_ns())
     assert standing_of(repository, child).problem is None
     assert restored_rows(months) == staging.rows
     assert restored_rows(months, Target(TargetKind.TIME, "before", time_ns=before_ns)) == rows

@@ -8,6 +8,8 @@ timeline is still the current one. `timeline_of(cluster)` is the id of a cluster
 and archives a row, and takes a verified backup.
 """
 
+import time
+
 import pytest
 
 from neumann.backup import manage, verify
@@ -107,7 +109,7 @@ def test_a_read_is_silent_if_something_else_decides(months, survivor, rehearsal)
     assert plan_read(months, survivor, earlier) == (survivor.timeline, [])
     assert plan_read(months, Running(survivor.timeline)) == (survivor.timeline, [])
     assert plan_read(months, survivor, timeline=timeline_of(rehearsal)) == (timeline_of(rehearsal), [])
-    retire.retire(months.repository(), [survivor.timeline], T0)
+    retire.retire(months.repository(), [survivor.timeline], time.time_ns())
     assert plan_read(months, survivor) == (timeline_of(rehearsal), [])
 
 

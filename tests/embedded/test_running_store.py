@@ -38,6 +38,7 @@ pytestmark = pytest.mark.integration
 @pytest.fixture(autouse=True)
 def _virtual_sleep(monkeypatch):
     monkeypatch.setattr(writer_record, "sleep", pause)
+    monkeypatch.setattr(retire, "sleep", pause)
 
 
 async def run_retire(app, timeline, confirm=None):
@@ -45,7 +46,8 @@ async def run_retire(app, timeline, confirm=None):
     env = app.bucket.file_env(SimDisk(), app.bucket.clock, Storage(app.bucket.objects), Random(0))
     repository = open_repository(env, app.bucket.location, "")
     operator = asyncio.get_running_loop().process("operator")
-    await in_worker(operator, lambda: retire.retire(repository, [timeline], 0, confirm=confirm))
+    now_ns = app.bucket.clock.wall_ns()
+    await in_worker(operator, lambda: retire.retire(repository, [timeline], now_ns, confirm=confirm))
 
 
 async def plan_restore(app, timeline, *, dry_run=False, make_latest=False, **destination_fields):
@@ -160,6 +162,7 @@ async def test_an_answer_without_a_timeline_refuses_nothing(app, monkeypatch):
         return replace(backend, old, record._replace(timeline=""))
 
     monkeypatch.setattr(writer_record, "replace", replace_as_the_last_release)
+    await asyncio.sleep(30)  # Its first backup is done, so its log no longer grows.
     await plan_restore(app, production.timeline)
     asked = []
     await run_retire(app, production.timeline, confirm=asked.append)

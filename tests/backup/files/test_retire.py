@@ -8,6 +8,7 @@ writes a `*.retired` marker. The refusal prints the commands for that, and `run_
 import io
 import re
 import shlex
+import time
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ import pytest
 import neumann
 from neumann.backup.files import retire
 from neumann.backup.files.access import opened
+from neumann.backup.files.probe_cache import LogEnd, record_end
 from neumann.backup.restore.automatic_restore import restore_latest
 from neumann.config import BackupConfig, Config, NodeConfig
 from neumann.env.disk import RealDisk
@@ -69,19 +71,28 @@ class Runs:
         cluster.wall_ns = cluster.manifest.history.records[-1].time_ns
         if writes:
             cluster.put(name, 1)
-        cluster.seal()
+        self._stop(name)
 
     def write(self, name, key):
         """Let the run `name` write and archive a row with this key."""
         self.clusters[name].put(key, 1)
-        self.clusters[name].seal()
+        self._stop(name)
+
+    def _stop(self, name):
+        """Archive the log of a run, and record a clean stop, so that a retirement need not watch that log."""
+        cluster = self.clusters[name]
+        cluster.seal()
+        if name != "first" and cluster.frames:  # The log of the first run is years old.
+            last = cluster.frames[-1]
+            with opened(self.repo.location, "") as (_, files):
+                record_end(files, self.timeline(name), LogEnd(last.last, last.time_ns))
 
     def timeline(self, name):
         return self.clusters[name].manifest.history.timeline
 
     def retire(self, *names):
         with opened(self.repo.location, "") as (_, files):
-            retire.retire(files, [str(self.timeline(name)) for name in names], 0)
+            retire.retire(files, [str(self.timeline(name)) for name in names], time.time_ns())
 
     def markers(self):
         return sorted(self.wal.glob("*.retired"))
@@ -264,7 +275,7 @@ def test_a_command_takes_its_marker_back_if_a_concurrent_one_retired_the_other_s
 
         monkeypatch.setattr(files, "write", write_after_the_other_command)
         with pytest.raises(RefusedByState):
-            retire.retire(files, [str(overlap.timeline("old"))], 0)
+            retire.retire(files, [str(overlap.timeline("old"))], time.time_ns())
 
     assert overlap.latest_keys() == {"first", "old", "late"}
 
