@@ -54,6 +54,7 @@ class Runs:
 
     def back_up(self, name):
         self.clusters[name].snapshot(f"{self.repo.location}/snapshots")
+        self._record_stop(name)
 
     def start(self, name, *, writes=True, is_automatic=False):
         """Restore `latest` into a new run, by hand or as a node does at its start, and archive its log."""
@@ -71,19 +72,19 @@ class Runs:
         cluster.wall_ns = cluster.manifest.history.records[-1].time_ns
         if writes:
             cluster.put(name, 1)
-        self._stop(name)
+        cluster.seal()
+        self._record_stop(name)
 
     def write(self, name, key):
         """Let the run `name` write and archive a row with this key."""
         self.clusters[name].put(key, 1)
-        self._stop(name)
+        self.clusters[name].seal()
+        self._record_stop(name)
 
-    def _stop(self, name):
-        """Archive the log of a run, and record a clean stop, so that a retirement need not watch that log."""
-        cluster = self.clusters[name]
-        cluster.seal()
-        if name != "first" and cluster.frames:  # The log of the first run is years old.
-            last = cluster.frames[-1]
+    def _record_stop(self, name):
+        """Record a clean stop at the end of a run's log, so that a retirement need not watch that log."""
+        if name != "first":  # The log of the first run is years old.
+            last = self.clusters[name].frames[-1]
             with opened(self.repo.location, "") as (_, files):
                 record_end(files, self.timeline(name), LogEnd(last.last, last.time_ns))
 
