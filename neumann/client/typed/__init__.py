@@ -10,6 +10,7 @@ evolution.py      rows that lack a field of the model
 unknown_fields.py keeps the stored fields that the model lacks
 schema.py         the fields of a model, whichever library defines it
 convert.py        instances to plain values and back, with aliases
+field_names.py    makes msgspec recognize the names that are not ASCII
 dates.py          subclasses of `datetime` and `date`
 stored_values.py  undoes the changes that a model's own code makes during a read
 compare.py        finds where a value that was read differs from the one that was put
