@@ -77,6 +77,25 @@ def test_an_alias_is_recorded_and_outlasts_a_writer_without_it():
     assert rows_of(view, "SELECT key FROM t WHERE balance > 10") == [("old",)]
 
 
+@pytest.mark.parametrize(
+    ("later_fields", "balance"),
+    [
+        pytest.param(["balance", "credit"], None, id="the old name is reused"),
+        pytest.param(["credit"], 50, id="an old writer in a deployment"),
+    ],
+)
+def test_an_alias_ends_only_if_a_model_has_both_names(later_fields, balance):
+    """Bug: a new field with a name that was used before also showed as the renamed field."""
+
+    class Renamed(pydantic.BaseModel):
+        balance: int = pydantic.Field(validation_alias="credit")
+
+    Later = make_dataclass("Later", [(name, int) for name in later_fields])
+    view = written_by({"t": [Renamed, Later]}, t={"a": {"credit": 50}})
+
+    assert rows_of(view, "SELECT balance, credit FROM t") == [(balance, 50)]
+
+
 def test_a_record_serves_an_emptied_table_and_a_name_in_another_case():
     view = written_by({"orders": [Order], "carts": [Order]}, orders=ORDERS)
 
@@ -165,6 +184,7 @@ def test_a_reader_without_the_model_cannot_compute_with_a_missing_default(shop, 
         run_query(shop, sql)
 
     assert "new" not in str(refused.value)
+    assert "db.table" in refused.value.remedy
 
 
 @pytest.mark.parametrize(
