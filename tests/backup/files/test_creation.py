@@ -83,6 +83,23 @@ def test_an_existing_repository_is_never_refused(tmp_path, tables, file):
 
 
 @pytest.mark.integration
+def test_a_first_copy_needs_its_mount(tmp_path, tables):
+    """Bug: without the record of an earlier copy, it filled the local disk."""
+    with neumann.sync.open(tmp_path / "data") as db:
+        db.backup(tmp_path / "repo", init=True)
+    source = Repository(tmp_path / "repo")
+
+    tables(NAS)
+    with pytest.raises(RefusedByState):
+        source.copy_to(tmp_path / "mnt")
+    assert not list((tmp_path / "mnt").iterdir())
+
+    tables(NAS, "@/mnt")
+    source.copy_to(tmp_path / "mnt")
+    assert list((tmp_path / "mnt/snapshots").iterdir())
+
+
+@pytest.mark.integration
 def test_every_command_that_creates_a_repository_is_refused(tmp_path, tables, admin):
     tables(NAS)
     location = tmp_path / "mnt/repo"
