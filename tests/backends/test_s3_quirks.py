@@ -102,6 +102,23 @@ def test_a_failing_credential_process_is_an_outage(aws_config, program_dir, capl
     assert not any(record.exc_info for record in caplog.records)
 
 
+@pytest.mark.parametrize(("key", "exists"), [("wal/a", True), ("wal/none", False)])
+def test_a_first_head_learns_the_region_of_the_store(store, key, exists):
+    """Bug: `repo-create` failed on Garage with "Bad Request", because the reply to a HEAD has no body."""
+    _, _, body = xml("Error", "<Code>AuthorizationHeaderMalformed</Code><Region>attic</Region>")
+    store.reset(lambda _, request: "/attic/s3/" not in request.headers["Authorization"] and (400, {}, body))
+
+    assert S3Backend(LOCATION).exists(key) == exists
+
+
+@pytest.mark.parametrize(("methods", "cause"), [(["HEAD"], "400"), (["HEAD", "GET"], "ExpiredToken")])
+def test_a_bad_request_is_never_a_missing_object(store, methods, cause):
+    store.reset(lambda _, request: request.command in methods and error(400, "ExpiredToken"))
+
+    with pytest.raises(Unavailable, match=cause):
+        S3Backend(LOCATION).exists("wal/a")
+
+
 SECRET = "never/to+be/shown"
 ASSUME_ROLE_CONFIG = (
     "[default]\nrole_arn = arn:aws:iam::123456789012:role/backup\nsource_profile = own\n"
