@@ -5,6 +5,7 @@ inside `open`. `slowness` is the factor by which the host is slowed down.
 """
 
 import asyncio
+import random
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -12,7 +13,7 @@ import pytest
 
 from neumann.embedded import own_log
 from neumann.embedded.own_log import shorten_next_replay, wait_for_replay
-from neumann.errors import Unavailable
+from neumann.errors import DiskFull, Unavailable
 from neumann.format import command
 from neumann.node.forwarding import REQUEST_TIMEOUT_S
 from neumann.node.lifecycle import readiness
@@ -94,6 +95,25 @@ async def test_a_store_that_is_no_longer_needed_ends_the_wait(cluster):
     stop.set()
     with pytest.raises(Unavailable):
         await host.process.call(wait_for_replay(host.node, stop))
+
+
+@simulated
+async def test_a_log_without_room_for_a_start_is_reported_as_a_full_disk(cluster):
+    """Bug: the error asked whether a majority of the voters is up."""
+    await cluster.start(nodes=1)
+    [host] = cluster.world.hosts
+    almost_all_reserved = command.pack_value(random.Random(1).randbytes(31_000))  # A new log has 32 KiB.
+    await cluster.call("write", command.encode_put("t", "k", almost_all_reserved))
+
+    # As with a quota, no file can grow, although the disk shows free space.
+    host.disk.fails_with_enospc = lambda change: change.what == "allocate"
+
+    # Each start adds an entry, until the reserved space is used up.
+    with pytest.raises(DiskFull):
+        for _ in range(100):
+            await host.stop()
+            await host.boot()
+            await host.process.call(wait_for_replay(host.node))
 
 
 @simulated

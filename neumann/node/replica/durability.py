@@ -76,6 +76,8 @@ class Durability:
         """The messages that may be sent once the next batch is durable."""
         self._truncations = 0
         """`Ready.truncations` of the staged log, by which the core recognizes an outdated sync."""
+        self.no_space: DiskFull | None = None
+        """Why the current batch waits for a retry. A quota causes that even on a disk with free space."""
         self._writing = False
         """Whether a batch is in progress. There is at most one."""
         self._began_ns = 0
@@ -196,6 +198,7 @@ class Durability:
         error: BaseException | None,
     ) -> None:
         """On the event loop: send the replies that waited, notify the core, and start the next batch."""
+        self.no_space = error if isinstance(error, DiskFull) else None
         if isinstance(error, DiskFull) and not self._stopped:
             self._context.disk_full(error)
             retry = partial(self._write_batch, batch, vote, replies, truncations)
