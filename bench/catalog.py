@@ -20,6 +20,7 @@ WITH_AGAINST = (
     *_MAIN_LOADS,
     "aged_repository",
     "aged_store",
+    "backup_speed",
     "busy_store",
     "helpers",
     "index_memory",
@@ -63,6 +64,7 @@ GROUPS = {
     ),
     "backup and recovery": (
         "backup",
+        "backup_speed",
         "store_size",
         "aged_repository",
         "many_starts",

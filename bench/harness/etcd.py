@@ -24,20 +24,24 @@ _READY_TIMEOUT_S = 30.0
 
 
 class Etcd(Server):
-    """A cluster with its data below `root`. `settings` are flags that replace etcd's defaults.
+    """A cluster of `size` members, with its data below `root`.
+
+    `settings` are flags that replace etcd's defaults.
 
     Raises Missing if etcd or its Go client is not installed.
     """
 
     name = "etcd"
 
-    def __init__(self, stage: Stage, root: Path, settings: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, stage: Stage, root: Path, settings: Mapping[str, str] | None = None, size: int = 3
+    ) -> None:
         require_etcd_client()
         binary = require("etcd", "etcd-server")
 
-        ports = free_ports(6)
-        self.client_ports = ports[:3]
-        peer_ports = ports[3:]
+        ports = free_ports(2 * size)
+        self.client_ports = ports[:size]
+        peer_ports = ports[size:]
         peer_urls = [f"http://{self._advertised(port)}" for port in peer_ports]
         members = ",".join(f"e{number}={url}" for number, url in enumerate(peer_urls))
 
