@@ -1,6 +1,7 @@
 """`Waiters`: tasks that wait until a condition on the state of the node holds."""
 
 import asyncio
+import math
 from collections.abc import Callable
 
 Condition = Callable[[], object]
@@ -8,7 +9,10 @@ Condition = Callable[[], object]
 _DELAY_S = 0.001
 """The tasks that a change has woken get this time to act on it, before the conditions are checked."""
 _INTERVAL_S = 0.01
-"""The least time between two checks, so that a waiter does not make each write more expensive."""
+"""The least average time between two checks, so that a waiter does not make each write more expensive."""
+_BURST_CHECKS = 50
+"""After a quiet period, this many checks need not keep that distance. A start or a stop is a chain of short
+waits, which would otherwise each last for an interval."""
 
 
 class Waiters:
@@ -28,7 +32,8 @@ class Waiters:
         self._waiting: dict[Condition, dict[asyncio.Future[None], None]] = {}
         """For each condition, the futures of its tasks, as an ordered set."""
         self._is_scheduled = False
-        self._next_check_s = 0.0
+        self._next_check_s = -math.inf
+        """The earliest time of the next check. It lies in the past while a burst is allowed."""
 
     def notify(self) -> None:
         """Report a change. The conditions are checked shortly, never in the middle of the caller's work."""
@@ -71,7 +76,8 @@ class Waiters:
     def _check(self) -> None:
         self._is_scheduled = False
         self.is_armed = bool(self._waiting)
-        self._next_check_s = asyncio.get_running_loop().time() + _INTERVAL_S
+        now_s = asyncio.get_running_loop().time()
+        self._next_check_s = max(self._next_check_s, now_s - _BURST_CHECKS * _INTERVAL_S) + _INTERVAL_S
 
         for condition, futures in list(self._waiting.items()):
             try:
