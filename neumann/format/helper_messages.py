@@ -51,6 +51,8 @@ class FlushRequest(TableRequest):
     last: int
     skipped: Sequence[int]
     """The indexes of the entries that had no effect."""
+    input_bytes: NotRequired[int]
+    """About how much the job reads. It decides where the job runs (env/helper_jobs.py)."""
 
 
 class FlushFramesRequest(TableRequest):
@@ -90,6 +92,8 @@ class CountContentRequest(TypedDict):
     """Asks for the row count and the content digest of the published snapshot in `directory`."""
 
     directory: str
+    input_bytes: NotRequired[int]
+    """As in `FlushRequest`."""
 
 
 class CountContentResult(TypedDict):

@@ -43,6 +43,7 @@ sys.path[:0] = sys.argv[1:]
 import neumann.sync
 with neumann.sync.open("data") as db:
     db.put("t", "k", 1)
+    db.put("t", "large", bytes(100_000))  # A smaller flush would run in a thread.
     db.snapshot()
     print(db.get("t", "k").value)
 """

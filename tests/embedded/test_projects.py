@@ -100,7 +100,9 @@ def test_the_streamlit_application_runs_beside_its_own_modules_and_restarts_with
     assert unprotected != STREAMLIT_APP
 
     for app, counts in ((unprotected, ["1", "2"]), (STREAMLIT_APP, ["3", "4"])):
-        (shop / "app.py").write_text(f"{app}\nsnapshot = store().snapshot()")  # It needs a helper process.
+        # A snapshot of this much needs a helper process.
+        flush = "written = store().put('t', 'large', bytes(100_000))\nsnapshot = store().snapshot()"
+        (shop / "app.py").write_text(f"{app}\n{flush}")
         assert run_in(tmp_path, RUN_STREAMLIT).stdout.split() == counts
 
     with neumann.Repository(tmp_path / "backups").open_at("latest") as past:

@@ -9,6 +9,7 @@ import asyncio
 import os
 import random
 import signal
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -16,7 +17,7 @@ from typing import Any
 import pytest
 
 from neumann.env.disk import RealDisk
-from neumann.env.helper_jobs import RealJobs
+from neumann.env.helper_jobs import SMALL_INPUT_BYTES, RealJobs
 from neumann.errors import Corrupt, StorageFailed
 from neumann.format import command, names
 from neumann.format.frame import Kind
@@ -95,6 +96,60 @@ def test_frames_may_span_the_reads_of_a_flush(
     (tmp_path / "log").write_bytes((tmp_path / "log").read_bytes()[:-1])
     with pytest.raises(Corrupt):
         helper_jobs.flush(DISK, params)
+
+
+@pytest.mark.parametrize(("input_bytes", "helpers"), [(SMALL_INPUT_BYTES, 0), (SMALL_INPUT_BYTES + 1, 1)])
+async def test_a_small_flush_starts_no_process(
+    tmp_path: Path, jobs: RealJobs, input_bytes: int, helpers: int
+) -> None:
+    log = Log(HISTORY.base)
+    add_puts(log, "a")
+    before = own_children()
+
+    result = await jobs.run(FLUSH, flush_params(tmp_path, log, input_bytes=input_bytes))
+
+    assert len(rows_of(tmp_path, result["table"])) == 1
+    assert len(own_children() - before) == helpers
+
+
+async def test_a_small_flush_takes_a_process_if_no_thread_starts(tmp_path: Path, jobs: RealJobs) -> None:
+    def refuse(thread: threading.Thread) -> None:
+        raise RuntimeError("can't start new thread")
+
+    log = Log(HISTORY.base)
+    add_puts(log, "a")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        result = await jobs.run(FLUSH, flush_params(tmp_path, log, input_bytes=1))
+        await jobs.close()
+
+    assert len(rows_of(tmp_path, result["table"])) == 1
+
+
+async def test_a_cancelled_small_flush_writes_nothing_later(
+    tmp_path: Path, jobs: RealJobs, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    may_continue, has_ended = threading.Event(), threading.Event()
+
+    def held_flush(*_: object) -> dict[str, None]:
+        may_continue.wait(60)
+        has_ended.set()
+        return {"table": None}
+
+    monkeypatch.setattr(helper_jobs, "flush", held_flush)
+    job = asyncio.create_task(jobs.run(FLUSH, flush_params(tmp_path, Log(HISTORY.base), input_bytes=1)))
+    await asyncio.sleep(0)
+
+    job.cancel()
+    await asyncio.wait([job], timeout=0.01)
+    was_done_early = job.done()
+    may_continue.set()
+    await asyncio.wait([job])
+
+    assert not was_done_early
+    assert job.cancelled()
+    assert has_ended.is_set()
 
 
 async def test_a_flush_of_nothing_makes_no_table(tmp_path: Path, jobs: RealJobs) -> None:
