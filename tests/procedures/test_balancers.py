@@ -9,11 +9,18 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import pytest
 
+import neumann
+from neumann.backup.files.access import opened
+from neumann.backup.remote import RemoteCluster
+from neumann.backup.take import take_backup
+from neumann.cli.backups.backup import _request_over_http
+from neumann.cli.http_client import Endpoint
 from tests.campaigns.http import guide
 from tests.support import programs
 from tests.support.cluster import BIN, ONE_LEADER, Cluster, must, run
@@ -101,6 +108,40 @@ def test_a_node_of_another_authority_gets_no_request(cluster: Cluster, tmp_path:
 
     balancer_error = 503 if balancer == "haproxy" else 502
     assert responses - {NO_RESPONSE} == {(balancer_error, "")}
+
+
+@pytest.mark.parametrize("route", ["TLS to a node", *guide.BALANCERS])
+def test_the_reads_of_a_backup_share_one_connection(cluster: Cluster, tmp_path: Path, route: str) -> None:
+    """A balancer passes each read to another node."""
+    cluster.leader().must_request("PUT", "/kv/backup/k", route)
+    credentials = cluster["n1"].credentials
+    repository = neumann.Repository(tmp_path / "repository")
+    repository.create()
+    sockets = []
+
+    def run_and_note_socket(operation: str, inputs: dict) -> dict:
+        reply = _request_over_http(endpoint, operation, inputs)
+        if operation == "snapshot_read":
+            sockets.append(endpoint._read_connection.sock)
+        return reply
+
+    with ExitStack() as stack:
+        url = cluster["n1"].admin_url
+        if route in guide.BALANCERS:
+            address = stack.enter_context(guide.BALANCERS[route](cluster))
+            wait_until_served_by(cluster, address, {"n1", "n2", "n3"})
+            url = f"http://{address}"
+        endpoint = Endpoint(url, token=credentials.token, context=credentials.context, timeout_s=60)
+        stack.callback(endpoint.close)
+        env, files = stack.enter_context(opened(str(tmp_path / "repository"), ""))
+
+        take_backup(files, RemoteCluster(run_and_note_socket), env.clock)
+
+    assert len(sockets) > len(cluster.members)
+    assert sockets[0] is not None
+    assert set(sockets) == {sockets[0]}
+    with repository.open_at("latest") as past:
+        assert past.get("backup", "k").value == route
 
 
 def test_haproxy_drops_a_hung_follower_until_it_returns(cluster: Cluster) -> None:

@@ -8,6 +8,7 @@ import asyncio
 import socket
 from contextlib import closing
 from functools import partial
+from itertools import cycle
 
 import pytest
 
@@ -15,6 +16,7 @@ import neumann
 from neumann.backup import pacing, remote
 from neumann.cli.backups.backup import _request_over_http
 from neumann.cli.http_client import Endpoint
+from neumann.errors import NotFound
 from neumann.format import manifest, names
 from neumann.node.lifecycle.host import Host
 
@@ -74,6 +76,23 @@ async def test_a_node_that_names_no_pause_counts_as_busy(web, endpoint, pauses):
     # The pause depends on the bytes alone, so a slow link does not lengthen it.
     assert pauses[-1] == pacing.pause_ms(load=1, size_bytes=len(table), read_ns=0) / 1000
     assert snapshot_id not in web.node.counts._tasks
+
+
+async def test_a_read_is_repeated_if_a_balancer_chooses_a_node_without_the_snapshot(endpoint, pauses):
+    """Bug: the backup failed, although a majority of the nodes had the snapshot."""
+    nodes = cycle(["behind", "current", "current"])
+
+    def run_in_turn(operation, inputs):
+        if operation == "snapshot_read" and next(nodes) == "behind":
+            inputs = {**inputs, "id": "999-1"}
+        return _request_over_http(endpoint, operation, inputs)
+
+    _, table = await asyncio.to_thread(read_table, run_in_turn)
+    assert table
+
+    # A snapshot that no node has is still reported.
+    with pytest.raises(NotFound):
+        await asyncio.to_thread(remote.RemoteCluster(run_in_turn).files("999-1").open, names.MANIFEST)
 
 
 async def test_the_requests_of_clients_count_as_load(web, tmp_path):
