@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from neumann.errors import OutcomeUnknown, Unavailable
+from neumann.errors import Corrupt, OutcomeUnknown, Unavailable
 from neumann.format.message import Message
 from neumann.node.forwarding import ForwardedWrites
 from neumann.node.node import Node
@@ -43,7 +43,8 @@ def test_pages_that_a_failed_fsync_has_lost(monkeypatch: pytest.MonkeyPatch) -> 
     scenario.run(0, ("failed-sync", "crash"))  # Without the bug, these faults do no harm.
 
     monkeypatch.setattr(recover, "write_again", lambda file, begin, end: None)
-    assert isinstance(run_until_failure("failed-sync", "crash"), Violation)
+    # A node can also refuse its own damaged log, which ends a seed before a checker has seen the loss.
+    assert isinstance(run_until_failure("failed-sync", "crash", skipping=(Corrupt,)), Violation)
 
 
 def test_promises_before_they_are_durable(monkeypatch: pytest.MonkeyPatch) -> None:
