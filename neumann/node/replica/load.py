@@ -15,6 +15,8 @@ from neumann.node.replica.metrics import Metrics
 _REQUEST_S = 0.001
 """What each request counts for, in addition to the times that are measured. That is more than a small request
 takes, so that a backup yields well before the node is saturated."""
+_READ_S = 0.002
+"""What a read counts for on top of that. It has no sync whose time would show that the machine is slow."""
 _WINDOW_S = 0.25
 
 
@@ -22,7 +24,7 @@ class _Totals(NamedTuple):
     """Running totals at one moment. Only their differences have a meaning.
 
     Attributes:
-        work_s: The time of syncing the log, applying it, and reading in threads.
+        work_s: The time of syncing the log, applying it, and reading in threads, and _READ_S for each read.
         stall_s: How late the event loop has run the `ticks`, in total.
     """
 
@@ -86,11 +88,13 @@ class LoadMeter:
         self._update_reading_time()  # A long statement counts while it runs.
         metrics = self._metrics
         gets = sum(metrics.get_seconds.buckets) + sum(metrics.stale_get_seconds.buckets)
+        reads = gets + self._queries
+        work_s = metrics.fsync_seconds.total + metrics.apply_seconds.total + self._reading_s
         return _Totals(
             now_s=self._now_s(),
             # Log entries stand for the writes, because a follower works for them too.
-            requests=applied_index + gets + self._queries,
-            work_s=metrics.fsync_seconds.total + metrics.apply_seconds.total + self._reading_s,
+            requests=applied_index + reads,
+            work_s=work_s + reads * _READ_S,
             stall_s=metrics.loop_stall_seconds.total,
             ticks=sum(metrics.loop_stall_seconds.buckets),
         )

@@ -47,7 +47,7 @@ class Traffic:
         pytest.param({}, id="idle"),
         pytest.param({"stall_s": 0.04}, id="idle on a machine without spare CPU"),
         pytest.param({"writes": 60}, id="light writes"),
-        pytest.param({"gets": 100}, id="light gets"),
+        pytest.param({"gets": 60}, id="light gets"),
     ],
 )
 def test_no_pause_beside(traffic):
@@ -58,7 +58,7 @@ def test_no_pause_beside(traffic):
     "traffic",
     [
         pytest.param({"writes": 400}, id="many writes"),
-        pytest.param({"gets": 400}, id="many gets"),
+        pytest.param({"gets": 120}, id="many gets"),
         pytest.param({"queries": 400}, id="many scans"),
         pytest.param({"writes": 40, "fsync_s": 0.02}, id="few writes on a slow disk"),
         pytest.param({"writes": 20, "apply_s": 0.03}, id="few large batches"),
