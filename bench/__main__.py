@@ -13,6 +13,7 @@ import shutil
 import signal
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -22,7 +23,7 @@ from bench.harness.load import LoadFailed, Missing
 from bench.harness.machine import describe
 from bench.harness.measured import Measured
 from bench.harness.peak_memory import COMBINATIONS
-from bench.harness.stage import OURS, THEIRS, Stage
+from bench.harness.stage import OURS, QUICK_ROUNDS, ROUNDS, THEIRS, Stage
 from tests.support.environment import isolate
 from tests.support.process import StartFailed
 from tests.support.releases import LAST
@@ -103,7 +104,7 @@ def stage_of(options: argparse.Namespace, root: Path) -> Stage:
     """Return the settings that every benchmark gets. Their data goes below `root`."""
     return Stage(
         root,
-        rounds=options.rounds or (2 if options.quick else 3),
+        rounds=options.rounds or (QUICK_ROUNDS if options.quick else ROUNDS),
         seconds=2.0 if options.quick else 5.0,
         warmup_s=0.5 if options.quick else 1.0,
         sides=(options.only,) if options.only else (OURS, THEIRS),
@@ -134,7 +135,7 @@ def main() -> int:
         machine = describe(root)
         if machine["file_system"] == "tmpfs":
             print(f"bench: {root} is in memory: fdatasync costs nothing; see --directory", file=sys.stderr)
-        report = Report(options.json)
+        report = Report(options.json, machine)
         for name in options.names or default_names:
             report.run(name, catalog[name].measure, stage)
     finally:
@@ -149,26 +150,35 @@ def main() -> int:
 class Report:
     """Runs benchmarks and collects their results, so that one failure does not lose the others.
 
-    The JSON `file` is rewritten after each benchmark.
+    The JSON `file` is rewritten after each benchmark. Each result in it names its machine and its options.
     """
 
-    def __init__(self, file: Path | None) -> None:
+    def __init__(self, file: Path | None, machine: dict[str, object]) -> None:
         self._file = file
+        self._machine = machine
+        self._records: list[dict[str, object]] = []
         self.results: list[Result | Measured] = []
         self.failures: list[str] = []
 
     def run(self, name: str, measure: Callable[[Stage], Result | Measured], stage: Stage) -> None:
         """Measure a benchmark. If its programs are not installed, skip it with one line."""
+        began_s = time.monotonic()
         try:
-            self.results.append(measure(stage))
+            result = measure(stage)
         except Missing as error:
             print(f"{name}: skipped: {error}", file=sys.stderr)
         except FAILURES as error:
             self.failures.append(f"{name} failed: {error}")
             print(self.failures[-1], file=sys.stderr)
+        else:
+            took_s = round(time.monotonic() - began_s)
+            self.results.append(result)
+            self._records.append(
+                result.to_json() | {"options": stage.options(), "machine": self._machine, "took_s": took_s}
+            )
 
         if self._file is not None:
-            self._file.write_text(json.dumps([result.to_json() for result in self.results], indent=2) + "\n")
+            self._file.write_text(json.dumps(self._records, indent=2) + "\n")
 
 
 def print_results(results: Sequence[Result | Measured], machine: dict[str, object]) -> None:

@@ -4,6 +4,10 @@ It measures space amplification. harness/aging.py loads a store, updates it 15 t
 of its rows and compacts it. The store's *age* is the number of updates for each row. This runs with uniform
 and with Zipfian keys, on neumann, on RocksDB if it is installed, and on the release that --against names.
 
+The 40,000 rows have 1.1 KB each, and are incompressible. At each age, the store is flushed, its merges are
+awaited, and a backup is requested. The snapshot of such a backup stays for a day, so the data directory is
+much larger than the table files. The bytes written include the log, but not the backups.
+
 Figures:
     KEYS_SIZE_PHASE        a size (`_SIZES`) in a phase (`_PHASES`), over that of a fresh load; 1 is ideal
     KEYS_written_per_byte  the bytes written to disk for each byte of the updates

@@ -17,6 +17,17 @@ The peers are the release that --against names, and Litestream. Litestream takes
 so its worst case does not shrink with our log. It restores `_LITESTREAM_VISITS`, and for the figures named
 `same_writes` only the visits of the longest log.
 
+The shop has orders under UUID keys, and eight clients that run transactions, jobs and expiring sessions. All
+settings are the defaults, and each repository is a local directory. Each restore is timed once in a round.
+
+- Before the crash, the clients run at full speed. They make the leader probe its repository as often as it
+  would at 100 writes a second.
+- The longest log repeats a recording of 20,000 writes on other rows. A real node takes the same rows in
+  batches, and its table files give the price of the backups (harness/shop_costs.py). The planned deployment
+  starts from that node's last files, takes its backup during 100 writes a second, and is measured once.
+- Litestream replicates 320,000 writes, which is almost an hour of the shop, at SQLite's full speed and in
+  large transactions. So it stores fewer versions of each page than over hours, but has compacted less.
+
 Figures, besides the ratios in `_MEANINGS`:
     LOG_restore_s                 from the start of an application with an empty disk until its first get
     crashed_restore_s             the same after the real crash, which has left `crashed_log_mb` of log

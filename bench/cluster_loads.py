@@ -1,4 +1,24 @@
-"""The benchmarks that put one load on two clusters in turn."""
+"""The benchmarks that put one load on two clusters in turn.
+
+Each side has three nodes with default settings, and a quorum syncs every write. Values have 100 bytes, on
+10,000 existing keys. One Go program (loadgen/) drives both sides with the same connections, keys and seed.
+
+What favors neumann:
+- The high ratios need many requests in flight. neumann handles everything that arrives in one socket read as
+  a batch, while gRPC schedules each request separately.
+- The driver for the pipelined loads is written for this protocol. The public Python client costs more for
+  each request (`put_python_client`).
+- 10,000 keys fit in the caches. `ycsb` measures a single node whose rows do not.
+- etcd keeps every revision of a key (MVCC), and can read at any of them. neumann keeps only the newest.
+- Two shared cores and a fast fsync make CPU time the bottleneck. etcd can use more cores, whereas a neumann
+  node handles requests on one. A slower disk or a real network would also narrow the gaps.
+- Over HTTP, etcd is reached through its JSON gateway, which adds a gRPC hop.
+- 3.4 is Debian's etcd, not the newest.
+
+What favors etcd:
+- Its history is never compacted during a run, while neumann flushes and compacts throughout.
+- In the benchmarks whose load on neumann comes from Python, etcd's may come from Go, on the same cores.
+"""
 
 from dataclasses import dataclass
 

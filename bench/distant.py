@@ -2,7 +2,7 @@
 
 neumann and etcd each run three nodes, which reach each other through TCP relays that delay their bytes
 (`Links`). The relays do not model TCP's slow start or packet loss. Clients have no delay, and use HTTP,
-except for neumann's lock.
+except for neumann's lock. Before each request, they pause for a random time.
 
 Figures, for each round trip of MS milliseconds and each operation in `_OPERATIONS`:
     at_MS_OPERATION_ms     the median latency

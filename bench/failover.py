@@ -5,6 +5,9 @@ each. neumann is written to through the public Python client, as users do, and e
 A write that etcd forwards to the dead leader would block for seconds, so a new attempt starts there every
 20 ms.
 
+Those attempts favor etcd, because neumann's client has to find the new leader itself. Both election timeouts
+are neumann's default of 500 ms. With its own default of 1,000 ms, etcd would take longer.
+
 Figures:
     p50_ms, p99_ms, max_ms  the downtime, from the kill until a write that began after it is acknowledged
     rate                    kills for each second of downtime

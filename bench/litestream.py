@@ -3,6 +3,11 @@
 Each side loads 200,000 orders and updates a tenth of them, while it is backed up continuously. It is then
 restored twice, and every restored row is compared. Both sides run with their default settings for backups.
 
+Both sides sync every transaction, and run one after the other in each round. Each loads the shop's orders in
+transactions of 1,000 (10,000 orders with --quick), and updates a random tenth in transactions of 100. SQLite
+is set up as in `shared`, but with a rowid table, which changes fewer pages. `litestream` comes from
+conda-forge. A restore's time is that of the whole command.
+
 Figures:
     lag_s, lag_max_s  the median and the longest time from a commit until the repository has it
     repository_mb     the size of the repository after the updates
@@ -13,7 +18,14 @@ Figures:
 FIGURE_ratio is Litestream's value over neumann's, so above 1 neumann is better.
 
 To measure the lag, a *probe* commits a random token, and searches the repository's files until it appears.
-Meanwhile *ticks*, which are small writes to another row, keep the store busy.
+Meanwhile *ticks*, which are small writes to another row, keep the store busy every 20 ms. The lag is the
+median of seven probes, spread evenly over Litestream's sync interval of one second.
+
+Litestream copies whole pages, so random keys cost it more than ascending ones would, and a slower load costs
+it more than a fast one. Its `updates_mb` counts only level 0. Its repository also grows with its first
+compaction, within 30 s, and shrinks when level 0 is removed five minutes later. So the ratio of sizes depends
+on the moment. A round ends before retention removes anything on either side. neumann replays nearly the whole
+log, because no second backup is due yet.
 """
 
 import itertools

@@ -8,6 +8,12 @@ figures begin with its version.
 An etcd waiter watches from a revision that has passed, and the server catches such watches up every 100 ms
 (`syncWatchersLoop`). So a contender that has to wait gets about ten turns a second at most.
 
+The median handover takes about as long on both sides, so the ratio for 10 contenders measures that timer.
+Among 200, the timer is no limit.
+
+Reusing a lease favors etcd, because neumann's holder writes its own. On both sides, each contender takes one
+turn that does not count, and then at least three.
+
 Figures, each with the prefix of_N for N contenders:
     holders_per_s             how often the lock is taken in a second
     median_handover_ms        the time from one holder to the next; for one contender, an uncontended lock

@@ -9,6 +9,9 @@ and *helpers* are the processes that run its heavy jobs. There are two parts:
 2. A server with few rows and one with many serve the same requests. The figures `started_mib`, `resident_mib`
    and `peak_mib`, each with the suffix at_ROWS, are the resident size before, after and at most. At a
    `growth_ratio` of 1, memory does not depend on the number of rows.
+
+The combinations named `large` have values of 100 KB, and those named `s3` an encrypted repository on MinIO.
+While it runs, the benchmark prints how each peak divides among the processes.
 """
 
 import asyncio

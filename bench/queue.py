@@ -1,4 +1,8 @@
-"""Jobs a second that one worker adds, takes and finishes: `db.queue` beside the same steps on etcd in Go."""
+"""Jobs a second that one worker adds, takes and finishes: `db.queue` beside the same steps on etcd in Go.
+
+The clusters are those of cluster_loads.py, and harness/workers.py runs the worker. The comparison favors
+etcd: its workers share one lease, take any of the oldest jobs, and never look for the jobs of dead workers.
+"""
 
 import neumann
 from bench.harness.measured import Measured

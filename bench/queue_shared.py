@@ -5,6 +5,8 @@ do nothing, and the workers in harness/draining.py are timed until it is empty. 
 huey, on SQLite with a sync for each commit. huey deletes a job when it hands it out. That takes only one
 commit, but loses the job of a dead worker.
 
+neumann takes three requests and two commits for a job, but concurrent workers share their syncs.
+
 The workloads:
     processes_1, processes_16  that many processes, each of which takes one job after the other
     work_16                    one process that calls `queue.work(concurrency=16)`; only on neumann

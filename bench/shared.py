@@ -10,6 +10,21 @@ random keys:
     update    read, change and write one row atomically
     scan      read 100 rows in key order
 
+An order has about 280 bytes as JSON, and with --quick there are 2,000. A worker reads all rows once before it
+is timed, and every read decodes its values. The sides take turns of half a second, after one turn that does
+not count. harness/shared_stores.py sets up the peers:
+
+    sqlite3    WAL mode, `synchronous=FULL`, 64 MiB of cache and of memory map, and JSON values. An update is
+               a `BEGIN IMMEDIATE` transaction.
+    diskcache  `synchronous=FULL`, no eviction, and pickled values. It has no range scan.
+    Valkey     `valkey-server` from conda-forge, a Unix socket, `appendfsync always`, redis-py without
+               hiredis, and JSON values. An update uses `WATCH` and `MULTI`. A Lua script would need fewer
+               round trips, but cannot call a Python function. A scan reads a sorted set of the keys, and
+               then the values.
+
+All rows fit in every cache, so neumann's gets are hits of the row cache. With a slower disk, the rates of one
+writer would converge, and many writers would gain, because they share their syncs.
+
 The figure WORKLOAD_WORKERS_SIDE_per_s is the calls a second of all workers together. Each of `_RATIOS`
 divides neumann's rate by a peer's, so above 1 neumann is faster. The result also includes the benchmark
 `shared_calls`.

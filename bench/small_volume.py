@@ -1,4 +1,16 @@
-"""Used space and refused writes in eight days of four workloads, on a large and a small file system."""
+"""Used space and refused writes in eight days of four workloads, on a large and a small file system.
+
+One node with default settings runs for eight days of a fast clock, on a tmpfs whose used space is read
+(harness/volume_week.py). Each workload has 100 MB of incompressible rows of 20 KB. The clock jumps only
+between flushes and merges. The scrub runs, but the jumps leave it fewer passes than in a real week.
+
+Each workload runs on two volumes. On the `large` one, a snapshot of each of the last seven days is then
+restored. The `small` one has the size that docs/guides/sizing.md recommends, and refused writes are counted
+there. --large adds 200 MB of rows on 1 GiB, which is less than recommended.
+
+The figures are those of harness/volume_week.py, with the prefix WORKLOAD_VOLUME. WORKLOAD_ratio is the peak
+of table files and snapshots on the large volume, over the live rows.
+"""
 
 import json
 import subprocess

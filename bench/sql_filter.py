@@ -11,6 +11,8 @@ There are four parts, all on tables of orders:
 4. Reports that scan a table for one or two fields (harness/sql_scans.py). `scans_over_baseline` is their rate
    over that of the release that --against names.
 
+neumann runs in the benchmark's process. sqlite3 reads the fields with `json_extract`.
+
 For `star_over_named`, lower is better. For all other ratios, higher is.
 """
 

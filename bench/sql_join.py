@@ -4,6 +4,8 @@ Both sides have 50,000 orders, five for each user, and sqlite3 holds them as JSO
 missing, and a tenth of the orders have a refund under the same key. neumann's rows are in table files. Each
 statement reads all orders, and looks up one key for each.
 
+neumann runs in the benchmark's process. sqlite3 reads the fields with `json_extract`.
+
 Figures:
     STATEMENT_rows_per_s  the orders that a side handles in a CPU second
     STATEMENT_ratio       neumann's rate over sqlite3's, so above 1 neumann is faster

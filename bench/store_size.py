@@ -5,6 +5,9 @@ only about once. harness/grown_store.py creates the stores and their repositorie
 one that `open(restore_if_missing=True)` does, and it is timed until the first get. The peer is restic, which
 restores the files of the same backup.
 
+The store has values of 16 KB, and has just been backed up. The S3 mock has 30 ms of latency and 50 MB/s, and
+its restore is measured once. --large needs 45 GB of disk.
+
 Figures, besides the ratios in `_MEANINGS`:
     diff_cpu_s, small_diff_cpu_s  a diff of five changes, on the store and on one of a tenth of its size
     restore_s, s3_restore_s       a restore from a directory, and from an S3 mock with a limited link

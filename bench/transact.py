@@ -1,4 +1,8 @@
-"""Transfers a second between two of 1,000 accounts by one worker: `transact` beside etcd's STM in Go."""
+"""Transfers a second between two of 1,000 accounts by one worker: `transact` beside etcd's STM in Go.
+
+The clusters are those of cluster_loads.py, and harness/workers.py runs the workers. neumann's load comes from
+Python, which favors etcd, because the load shares the cores with the nodes.
+"""
 
 import random
 

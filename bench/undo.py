@@ -4,6 +4,8 @@ A diff lists the rows that changed between two points of a repository's log, and
 `open_at` opens the whole store as it was at one point, and serves as the yardstick for the diff. A backup
 just before the changes makes `open_at` as cheap as it can be.
 
+A later diff takes longer, because it replays the log since the backup.
+
 Figures:
     open_at_s, diff_s  the time of each call; the ratio is `diff_s` over `open_at_s`
     revert_s           the time to bring back all rows of a deleted table

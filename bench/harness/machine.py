@@ -5,8 +5,8 @@ Absolute figures depend mostly on the speed of Python and on the cost of a sync,
 
 import os
 import platform
+import re
 import statistics
-import sys
 import time
 from pathlib import Path
 
@@ -17,15 +17,21 @@ _BLOCK = b"\0" * 4096
 def describe(root: Path) -> dict[str, object]:
     """Return the cores and their load, the interpreter, and the file system of `root` with its sync time."""
     return {
+        "processor": processor(),
         "cores": len(os.sched_getaffinity(0)),
         "load_average": round(os.getloadavg()[0], 1),
         "kernel": platform.release(),
         "python": platform.python_version(),
-        "executable": os.path.realpath(sys.executable),
         "python_loop_ns": round(python_loop_ns()),
         "file_system": file_system(root),
         "fdatasync_us": round(fdatasync_us(root)),
     }
+
+
+def processor() -> str:
+    """Return the processor's model, or its architecture if the kernel names no model."""
+    model = re.search(r"^model name\s*: (.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    return model[1] if model else platform.machine()
 
 
 def python_loop_ns() -> float:

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 OURS, THEIRS = "ours", "theirs"
+ROUNDS, QUICK_ROUNDS = 3, 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -11,7 +12,7 @@ class Stage:
     """The options of a run. Each benchmark makes its own directories under `root`."""
 
     root: Path
-    rounds: int = 3
+    rounds: int = ROUNDS
     """The number of pairs of rounds, ours and theirs."""
     seconds: float = 5.0
     """The measured time of a round."""
@@ -34,3 +35,17 @@ class Stage:
     """An earlier release to measure too. In a load on a cluster, it replaces the usual peer."""
     combination: str | None = None
     """The only size of values and kind of repository that `memory` measures."""
+
+    def options(self) -> str:
+        """Return the options of `scripts/bench` that repeat these figures. None of them names a path."""
+        options = {
+            "--quick": self.quick,
+            "--large": self.large,
+            f"--rounds {self.rounds}": self.rounds != (QUICK_ROUNDS if self.quick else ROUNDS),
+            f"--combination {self.combination}": self.combination,
+            f"--megabytes {self.megabytes}": self.megabytes,
+            f"--against {self.against}": self.against,
+            f"--only {self.sides[0]}": len(self.sides) == 1,
+            "--profile DIR": self.profile,
+        }
+        return " ".join(option for option, is_given in options.items() if is_given)

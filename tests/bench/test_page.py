@@ -36,6 +36,16 @@ def test_the_command(tmp_path: Path) -> None:
 
     assert done.returncode == 0, done.stderr
     [result] = json.loads((tmp_path / "figures.json").read_text())
-    assert result.keys() == {"name", "ours", "peer", "theirs", "ratio", "rounds"}
+    assert result.keys() == {
+        "name",
+        "ours",
+        "peer",
+        "theirs",
+        "ratio",
+        "rounds",
+        "options",
+        "machine",
+        "took_s",
+    }
     if result["ratio"] is not None:  # etcd is installed
         assert done.stdout.startswith(result["name"])
