@@ -25,6 +25,7 @@ nav:
           - guides/backup-and-restore.md
           - guides/undo.md
           - guides/repositories.md
+          - guides/ransomware.md
           - guides/standard-tools.md
           - guides/import-and-export.md
       - Operations:

@@ -296,6 +296,7 @@ from django.contrib.sessions.backends.cache import SessionStore
 @pytest.mark.release
 def test_the_leader_runs_the_job(tmp_path):
     _, shown_output = GUIDE_BLOCKS["$ python worker.py"].splitlines()
+    (tmp_path / "scheduling.py").write_text(GUIDE_BLOCKS["# scheduling.py"])
 
     assert run_program(GUIDE_BLOCKS["# worker.py"], tmp_path) == shown_output
 

@@ -25,6 +25,7 @@ EXECUTED = {
     "guides/import-and-export.md": {"console", "python"},  # test_import_page.py, embedded/test_projects.py
     "guides/standard-tools.md": {"bash", "console", "toml"},  # test_standard_tools_page.py
     "guides/repositories.md": {"console", "python", "sh", "toml"},  # test_repositories_page.py
+    "guides/ransomware.md": {"console", "sh"},  # test_repositories_page.py
     "guides/undo.md": {"console", "python"},  # test_undo_page.py
     "runbook.md": {"console", "python", "toml"},  # test_runbook_page.py, test_full_disk.py
     "internals/tour.md": {"python", "sh"},  # test_tour.py

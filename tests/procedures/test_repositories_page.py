@@ -1,4 +1,4 @@
-"""Runs the blocks of docs/guides/repositories.md against an S3 server on loopback.
+"""Runs the blocks of docs/guides/repositories.md and ransomware.md against an S3 server on loopback.
 
 They cover the set-up of S3 and ssh, a versioned bucket, a lifecycle rule, and encryption.
 """
@@ -27,11 +27,12 @@ from tests.support.site import pattern
 pytestmark = pytest.mark.integration
 
 PAGE = DOCS / "guides/repositories.md"
+RANSOMWARE_PAGE = DOCS / "guides/ransomware.md"
 
 
 def block_with(word):
-    """Return the text of the page's only block that contains `word`."""
-    [text] = [block.text for block in blocks(PAGE) if word in block.text]
+    """Return the text of the only block of the two pages that contains `word`."""
+    [text] = [block.text for block in (*blocks(PAGE), *blocks(RANSOMWARE_PAGE)) if word in block.text]
     return text
 
 
