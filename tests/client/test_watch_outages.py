@@ -206,6 +206,28 @@ def test_closing_the_store_ends_its_waiting_watches():
     simulate(script)
 
 
+async def test_a_poll_that_waits_for_a_leader_leaves_its_slot_to_its_retry(tmp_path, monkeypatch):
+    """Bug: in an outage, each watch took two slots, so those above half the limit ended with BackPressure."""
+    lacks_leader = asyncio.Event()
+
+    async def wait_for_leader():
+        lacks_leader.set()
+        await asyncio.Future()
+
+    async with neumann.open(tmp_path, watchers_max=1) as db:
+        since = await db.put("t", "old", 1)
+        poll = ("t", "", since, 0.01, "")
+        monkeypatch.setattr(db.node.watching._reads, "barrier", wait_for_leader)
+        abandoned = asyncio.create_task(db.node.call("watch", poll))
+        await lacks_leader.wait()
+        monkeypatch.undo()
+
+        retry = await db.node.call("watch", poll)
+
+        assert not retry.changes
+        abandoned.cancel()
+
+
 async def test_a_watch_ends_when_the_node_in_its_process_fails(tmp_path):
     db = await neumann.open(tmp_path / "data")
     waiting = asyncio.ensure_future(anext(db.watch("t")))
