@@ -17,7 +17,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from neumann.errors import BadInput, Compacted, NotLeader
-from neumann.format.command import LOCK_TABLE, row_key
+from neumann.format.command import LOCK_TABLE, key_too_large, row_key
 from neumann.format.limits import KEY_BYTES_MAX
 from neumann.format.table import Version
 from neumann.node.forwarding import REQUEST_TIMEOUT_S, LeaderCalls
@@ -173,13 +173,15 @@ class LockTurns:
 
 def _parse(params: Sequence[Any]) -> _Request:
     match params:
+        case (str() as name, *_) if len(name) > KEY_BYTES_MAX:
+            raise key_too_large(len(name), KEY_BYTES_MAX)
         case (
             str() as name,
             int() as ticket,
             None | (int(), int()) as place,
             None | int() | float() as wait_s,
             int() as lost_turns,
-        ) if len(name) <= KEY_BYTES_MAX and 0 <= (wait_s or 0) <= WAIT_S_MAX and lost_turns >= 0:
+        ) if 0 <= (wait_s or 0) <= WAIT_S_MAX and lost_turns >= 0:
             return _Request(name, ticket, place and (place[0], place[1]), wait_s, lost_turns)
     raise BadInput(
         f"turn takes the name of a lock, a ticket, a place or nil, up to {WAIT_S_MAX:g} seconds or nil, "

@@ -16,7 +16,7 @@ import pytest
 
 import neumann
 import neumann.sync
-from neumann.errors import BadInput, LockLost, LockTimeout, OutcomeUnknown
+from neumann.errors import BadInput, LockLost, LockTimeout, OutcomeUnknown, TooLarge
 from neumann.format import command
 from neumann.node.reads import lock_line
 from tests.client.intercepting import notice_lock_waiter
@@ -230,6 +230,14 @@ async def test_an_invalid_request_for_a_turn_is_refused(tmp_path, params):
     async with neumann.open(str(tmp_path)) as db:
         with pytest.raises(BadInput):
             await db.node.call("turn", ("job", 1, *params))
+
+
+@pytest.mark.parametrize("length", [2000, 100_000])
+async def test_a_name_above_the_limit_on_keys_is_too_large(tmp_path, length):
+    async with neumann.open(str(tmp_path)) as db:
+        with pytest.raises(TooLarge):
+            async with db.lock("x" * length):
+                pytest.fail("the block ran")
 
 
 @pytest.mark.parametrize(
