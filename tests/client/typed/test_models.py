@@ -23,6 +23,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import AfterValidator, AliasChoices, AliasPath, BaseModel, Field, SecretStr
 
+from neumann.client.typed import convert
 from neumann.client.typed.models import Codec
 from neumann.errors import ModelMismatch
 from neumann.format.command import pack_value, unpack_value
@@ -383,3 +384,16 @@ def test_a_pydantic_model_may_set_use_enum_values_to_none():
         color: Color
 
     assert round_trip(Paint(color=Color.RED)).color is Color.RED
+
+
+def test_a_put_does_not_search_a_list_of_numbers_for_defaults():
+    """Bug: it did so in Python if the model had another one inside, which slowed down large values."""
+
+    class Numbers(list):
+        def __iter__(self):
+            raise AssertionError("the list was walked")
+
+    Part = make_dataclass("Part", [("count", int, 1)])
+    Document = make_dataclass("Document", [("part", Part), ("vector", list[float])])
+
+    assert convert.dump(Document(Part(), Numbers([0.5]))) == {"part": {"count": 1}, "vector": [0.5]}
