@@ -111,6 +111,24 @@ async def test_a_slow_exit_handler_takes_no_time_from_the_upload_of_its_write(cl
 
 
 @simulated
+async def test_a_much_later_stop_has_its_whole_budget(cluster):
+    """Bug: if a supervisor had closed the store in an outage, its last worker got 2 s, even days later."""
+    await cluster.start()
+    host = cluster.world.leader()
+    await write_in_outage(cluster, "fails")
+    with pytest.raises(Unavailable):
+        await begin_exit(host)
+    end_outage(cluster)
+    await asyncio.sleep(3 * SHUTDOWN_S)
+
+    await write_in_outage(cluster, "fails")
+    cluster.world.loop.call_later(SHORT_OUTAGE_S, end_outage, cluster)
+    await begin_exit(host)
+
+    assert cluster.is_uploaded()
+
+
+@simulated
 async def test_the_log_is_confirmed_before_a_slow_backup(cluster, monkeypatch):
     """An outage that begins during the backup does not fail the `close`."""
     await cluster.start(upload_interval=60.0)
