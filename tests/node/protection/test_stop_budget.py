@@ -129,6 +129,21 @@ async def test_a_much_later_stop_has_its_whole_budget(cluster):
 
 
 @simulated
+async def test_writes_during_a_slow_exit_raise_no_alarm(cluster, caplog, monkeypatch):
+    """Bug: if a thread kept writing while the exit waited for a backup, a healthy store logged an error."""
+    await cluster.start()
+    delay(monkeypatch, "flush", DOCKER_KILLS_AFTER_S)  # It waits for the backup.
+
+    exiting = asyncio.create_task(begin_exit(cluster.world.leader()))
+    while not exiting.done():
+        await cluster.world.write()
+        await asyncio.sleep(0.02)
+    await exiting
+
+    assert logging.ERROR not in [record.levelno for record in caplog.records]
+
+
+@simulated
 async def test_the_log_is_confirmed_before_a_slow_backup(cluster, monkeypatch):
     """An outage that begins during the backup does not fail the `close`."""
     await cluster.start(upload_interval=60.0)

@@ -96,8 +96,8 @@ class CommandTail:
             if not is_archived():
                 await self.finish(replica, self._log.archivable_index())
 
-    def delay(self, replica: Context) -> str:
-        if self._archiver.pushed_through >= self._log.last_write_index():
+    def delay(self, replica: Context, through: int) -> str:
+        if self._archiver.pushed_through >= through:
             return ""
         return self._archiver.status.last_error or "archive_command has not ended"
 
