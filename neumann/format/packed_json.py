@@ -1,14 +1,9 @@
-"""Converts a stored value to its JSON form (values.py), for HTTP responses and exports.
-
-It is apart from values.py because it loads msgspec, which most users of that module do not need.
-"""
+"""Converts a stored value to its JSON form (values.py), for HTTP responses and exports."""
 
 import sys
 from collections.abc import Callable
 from functools import cache
 from typing import Annotated, Any
-
-import msgspec
 
 from neumann.format import values
 from neumann.format.command import unpack_value
@@ -31,6 +26,8 @@ def to_json(packed: bytes) -> Any:
 @cache
 def _ordinary_decoder() -> Callable[[bytes], Any]:
     """Return a function that unpacks a value, or raises ValueError unless it is ordinary JSON."""
+    import msgspec  # A node, and a command such as `get`, start faster without it.
+
     finite = Annotated[float, msgspec.Meta(ge=-sys.float_info.max, le=sys.float_info.max)]
     scalar = ordinary = bool | int | finite | str | None
     for _ in range(_ORDINARY_LEVELS):

@@ -68,3 +68,4 @@ def test_a_command_that_only_calls_a_node_loads_neither_the_store_nor_the_client
     assert [line for line in ACCEPTED if results[line]["code"]] == []
     unneeded = {line: UNNEEDED.intersection(results[line]["loaded"]) for line in commands}
     assert {line: modules for line, modules in unneeded.items() if modules} == {}
+    assert [line for line in commands if "msgspec" in results[line]["loaded"]] == ["export t"]
