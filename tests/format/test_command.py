@@ -19,7 +19,6 @@ from hypothesis import strategies as st
 from neumann.errors import BadInput, NeumannError, TooLarge
 from neumann.format import command, limits, validation, values
 from neumann.format.command import Limits
-from neumann.format.packed_json import to_json
 from tests.format import strategies
 from tests.format.strategies import nested, packed
 
@@ -90,7 +89,7 @@ def test_the_order_of_addresses_is_that_of_table_and_key(rows: list[tuple[str, s
 def test_values(value: Any) -> None:
     data = command.pack_value(value)
     assert command.unpack_value(data) == value
-    assert command.unpack_value(values.from_json(to_json(data))) == value
+    assert command.unpack_value(values.from_json(values.to_json(data))) == value
 
 
 # --- refusals -----------------------------------------------------------------------------------------
@@ -220,7 +219,7 @@ def test_a_value_that_is_nested_deeply(depth: int) -> None:
     except BadInput:
         assert depth > 1023
     else:
-        json.dumps(to_json(nested(depth)))
+        json.dumps(values.to_json(nested(depth)))
 
 
 @pytest.mark.parametrize(

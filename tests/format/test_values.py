@@ -7,6 +7,7 @@ text.
 
 import json
 import math
+from random import Random
 from typing import Any
 
 import msgpack
@@ -16,8 +17,8 @@ from hypothesis import strategies as st
 
 from neumann.errors import BadInput
 from neumann.format import values
-from neumann.format.command import pack_value
-from neumann.format.packed_json import to_json
+from neumann.format.command import pack_value, unpack_value
+from tests.support.odd_values import packed_value
 
 _SCALARS = (
     st.none()
@@ -43,13 +44,13 @@ _VALUES = st.recursive(
 @given(_VALUES)
 def test_there_and_back(value: Any) -> None:
     packed = pack_value(value)
-    text = json.dumps(to_json(packed), allow_nan=False).encode()
+    text = json.dumps(values.to_json(packed), allow_nan=False).encode()
     assert values.from_json(values.parse(text)) == packed
 
 
 @pytest.mark.parametrize("number", [math.inf, -math.inf, math.nan])
 def test_floats_that_json_lacks(number: float) -> None:
-    as_json = to_json(pack_value(number))
+    as_json = values.to_json(pack_value(number))
     assert as_json == {"$float": str(number)}
     assert str(msgpack.unpackb(values.from_json(as_json))) == str(number)
 
@@ -130,7 +131,7 @@ def test_a_value_that_is_nested_deeply_is_shown(levels: int) -> None:
     # Each level is [...], {"k": ...} or {5: ...}. The innermost value is nil.
     for level_prefix in (b"\x91", b"\x81\xa1k", b"\x81\x05"):
         packed = level_prefix * levels + b"\xc0"
-        text = json.dumps(to_json(packed))
+        text = json.dumps(values.to_json(packed))
 
         assert ("$msgpack" in text) == (levels > 150)
         assert values.from_json(values.parse(text.encode())) == packed
@@ -142,3 +143,9 @@ def test_deep_nesting_is_refused_and_not_a_crash() -> None:
         deep = [deep]
     with pytest.raises(BadInput):
         values.from_json(deep)
+
+
+def test_odd_values_have_the_same_json_on_the_fast_path_as_in_a_walk():
+    random = Random(1)
+    for packed in (packed_value(random) for _ in range(3000)):
+        assert json.dumps(values.to_json(packed)) == json.dumps(values.plain(unpack_value(packed))), packed

@@ -16,7 +16,6 @@ from neumann.backup.archive.targets import parse_time
 from neumann.format import command, values
 from neumann.format.command import EXPIRY_TABLE, prefix_end, row_key, split_row_key
 from neumann.format.history import History
-from neumann.format.packed_json import to_json
 from neumann.format.times import NS_PER_S, time_text
 
 if TYPE_CHECKING:  # short commands such as `get` import this module and must not load the store
@@ -39,7 +38,7 @@ class Row(NamedTuple):
 
 def row_from_packed(table: str, key: str, packed: bytes, revision: int, time_ns: int) -> Row:
     """Return the row that a node stores with this packed value."""
-    return Row(table, key, to_json(packed), revision, time_text(time_ns))
+    return Row(table, key, values.to_json(packed), revision, time_text(time_ns))
 
 
 class SourceTime(NamedTuple):
