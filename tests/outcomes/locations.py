@@ -1,24 +1,4 @@
-"""May an archive or a cluster begin at this location? Puts every location before each caller that asks.
-
-The cluster has the timelines 1, 2 and 3, each restored from the one before. The facts of a location are:
-
-    log       The one file in wal/: the history file of timeline 1 (`first`) or 3 (`later`), a `part` or
-              a `segment` of timeline 1, or another cluster's history file.
-    backup    Whose backup it has.
-    claim     Who has claimed it: the cluster at its `first` start, or on a `restored` timeline, or another
-              cluster. `used` is the first start's claim, with the record that the repository has had log.
-    kind      A directory may be a mount point without its volume, and a bucket cannot.
-    records   Whether it has other records, as after an interrupted copy.
-    mark      The file of `repo-create`: as `0.17` wrote it, `used`, or unused. An unused one is `old` or
-              `new`: from before or after the cluster last archived here.
-
-The last question has other facts. `fork` says whether timeline 2 was meant to keep all writes (`latest`), and
-`leader` whether it uploads for the first time. `wal` is the one file there: a history file under the name of
-timeline 2, which is its `own`, `corrupt`, or has the records of a disk `copy` or of another cluster; the
-marker of a `backups-only` copy; or a segment that shows that timeline 1 has `continued` after the fork.
-
-No combination is left out, because a wipe or an interrupted copy can leave any of these files.
-"""
+"""The table of locations. Puts every location before each caller that asks whether it is used."""
 
 from collections.abc import Callable, Mapping
 from dataclasses import replace
@@ -40,6 +20,29 @@ from tests.outcomes.harness import Case, Question, refusal
 from tests.sim.disk import SimDisk
 from tests.support.histories import make_env
 from tests.support.memory_backend import FILE_SYSTEM, OBJECT_STORE, MemoryBackend, Storage
+
+LEGEND = """\
+May an archive or a cluster begin at this location?
+
+The cluster has the timelines 1, 2 and 3, each restored from the one before. The facts of a location are:
+
+    log       The one file in wal/: the history file of timeline 1 (`first`) or 3 (`later`), a `part` or
+              a `segment` of timeline 1, or another cluster's history file.
+    backup    Whose backup it has.
+    claim     Who has claimed it: the cluster at its `first` start, or on a `restored` timeline, or another
+              cluster. `used` is the first start's claim, with the record that the repository has had log.
+    kind      A directory may be a mount point without its volume, and a bucket cannot.
+    records   Whether it has other records, as after an interrupted copy.
+    mark      The file of `repo-create`: as `0.17` wrote it, `used`, or unused. An unused one is `old` or
+              `new`: from before or after the cluster last archived here.
+
+The last question has other facts. `fork` says whether timeline 2 was meant to keep all writes (`latest`), and
+`leader` whether it uploads for the first time. `wal` is the one file there: a history file under the name of
+timeline 2, which is its `own`, `corrupt`, or has the records of a disk `copy` or of another cluster; the
+marker of a `backups-only` copy; or a segment that shows that timeline 1 has `continued` after the fork.
+
+No combination is left out, because a wipe or an interrupted copy can leave any of these files.
+"""
 
 type Files = Mapping[str, bytes]
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from neumann.backup.archive.targets import LATEST, Target, TargetKind
 from neumann.backup.data_directory import swap
+from neumann.backup.files.writer_record import SILENCE_S
 from neumann.config import BackupConfig, StoreConfig, WalConfig
 from neumann.embedded.options import NODE_ID, config_of
 from neumann.env.files import read_file, write_durable
@@ -38,6 +39,7 @@ CONFIG = replace(
     backup=BackupConfig(protect="s3://memory/repo", upload_interval=0.0),
 )
 _BEFORE_ALL_WRITES = Target(TargetKind.INDEX, "index 1", index=1)
+assert SILENCE_S < 60, "scenes are a minute apart, so that no start is a prompt restart"
 
 
 class Scene(NamedTuple):

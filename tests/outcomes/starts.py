@@ -1,6 +1,39 @@
-"""What does a start do with this directory? Each case runs the real `Admission` and `Writer` in virtual time.
+"""The table of starts. Each case runs the real `Admission` and `Writer` in virtual time.
 
-The facts follow. start_scenes.py builds the first two.
+start_scenes.py builds the directories and the repositories.
+"""
+
+import asyncio
+from dataclasses import replace
+from functools import partial
+from random import Random
+
+from neumann.backup.directory_verdict import COPY
+from neumann.backup.files import writer_record
+from neumann.config import Config
+from neumann.env.files import write_durable
+from neumann.env.place import Place
+from neumann.errors import NeumannError
+from neumann.node.discovery.decision import Action, decide
+from neumann.node.discovery.local_disk import look
+from neumann.node.lifecycle import holder_note, protection_note, seen_rivals
+from neumann.node.lifecycle.admission import Admission
+from neumann.node.lifecycle.restoring import check_repository
+from neumann.node.protection.one_writer import Writer
+from neumann.node.protection.writer_decision import POLL_S
+from tests.campaigns.instances.blocking import PausingThread, pause
+from tests.campaigns.instances.bucket import DATA_DIR, Bucket
+from tests.outcomes import start_scenes
+from tests.outcomes.harness import Case, Question, refusal
+from tests.outcomes.start_scenes import CONFIG, PATHS, Scene
+from tests.sim.machine import Machine
+from tests.support.memory_backend import MemoryBackend, Storage
+
+WAIT_S = 2 * POLL_S
+"""The `wait_s` of each start. The scripted holder has answered twice by then, or has closed."""
+
+LEGEND = f"""\
+What does a start do with this directory? The facts are:
 
 directory
     empty          It has no state.
@@ -48,45 +81,22 @@ notes
                    raft/rivals names the timeline of the repository's last run, or a copy, or is corrupt.
     just-held      The directory has held the writer record within the last seconds.
 access, to the repository
-    brief-outage, outage, silence, denied, read-only
+    brief-outage   Requests fail at once, for under a second.
+    outage         They fail at once, for good.
+    silence        They hang.
+    denied, read-only
+                   All of them are denied, or the writes and deletions.
 holder, of the writer record, on another machine
     dead           It does not answer.
     stays, closes  It answers, and then keeps the store, or closes it.
     writes         It answers, uploads a write, and closes.
     denies         It answers, and then the newcomer's access is denied.
 
-An outcome says whether `on_in_use` is called, how long the start waits with `wait_s=4`, and how it ends. A
-refusal has the commands of its remedy. "node:" is what the node does with a directory that is still empty.
+An outcome says whether `on_in_use` is called, how long the start waits with `wait_s={WAIT_S:g}`, and how it
+ends. "node:" is what the node does with a directory that is still empty.
 A directory that is kept in a conflict serves only until its node finds a later timeline.
 """
 
-import asyncio
-from dataclasses import replace
-from functools import partial
-from random import Random
-
-from neumann.backup.directory_verdict import COPY
-from neumann.backup.files import writer_record
-from neumann.config import Config
-from neumann.env.files import write_durable
-from neumann.env.place import Place
-from neumann.errors import NeumannError
-from neumann.node.discovery.decision import Action, decide
-from neumann.node.discovery.local_disk import look
-from neumann.node.lifecycle import holder_note, protection_note, seen_rivals
-from neumann.node.lifecycle.admission import Admission
-from neumann.node.lifecycle.restoring import check_repository
-from neumann.node.protection.one_writer import Writer
-from neumann.node.protection.writer_decision import POLL_S
-from tests.campaigns.instances.blocking import PausingThread, pause
-from tests.campaigns.instances.bucket import DATA_DIR, Bucket
-from tests.outcomes import start_scenes
-from tests.outcomes.harness import Case, Question, refusal
-from tests.outcomes.start_scenes import CONFIG, PATHS, Scene
-from tests.sim.machine import Machine
-from tests.support.memory_backend import MemoryBackend, Storage
-
-WAIT_S = 4.0
 _USUAL = {"repository": "same", "notes": "usual", "access": "works", "holder": "none"}
 
 
@@ -275,7 +285,7 @@ def _question(title: str, **facts: str) -> Question:
 
 QUESTIONS = (
     _question(
-        "The repository is of the directory's cluster (starts.py explains the words)",
+        "The repository is of the directory's cluster",
         directory="empty closed unsent torn restored rolled-back",
         settings="restore protect",
         repository="same continued reader killed-reader successor rollback retired successor-retired "

@@ -7,6 +7,7 @@ and the other instance is a script that edits the writer record. Only public met
 import asyncio
 import contextlib
 import itertools
+import math
 from dataclasses import replace
 from functools import cache
 from random import Random
@@ -24,6 +25,7 @@ from neumann.format.status import Problem
 from neumann.node.lifecycle import holder_note
 from neumann.node.lifecycle.admission import GLANCE_S, outlast
 from neumann.node.protection.one_writer import Writer
+from neumann.node.protection.writer_decision import POLL_S
 from tests.campaigns.instances.bucket import DATA_DIR
 from tests.embedded.simulated_app import SimulatedApp
 from tests.outcomes.harness import refusal
@@ -32,16 +34,23 @@ from tests.sim.loop import SimLoop
 from tests.support.memory_backend import MemoryBackend, Storage
 
 STARTS = ("with-the-record", "in-an-outage", "promptly-in-an-outage")
-"""After the last two, the outage ends a second after the node has started."""
 OTHERS = ("has-closed", "inquires", "asks-once", "keeps-asking", "has-died", "runs", "is-of-another-cluster")
-"""In the last three, the other instance has taken the record. The first has closed before this start."""
-REPOSITORIES = ("works", "denies-writes", "fails-for-6s", "fails-for-good", "hangs", "vanishes")
-NODES = ("is-frozen-for-6s", "is-frozen-for-12s", "finds-a-later-rival", "gains-a-member", "changes-protect")
+REPOSITORIES = ("works", "denies-writes", "fails-briefly", "fails-for-good", "hangs", "vanishes")
+NODES = ("freezes-briefly", "freezes-long", "finds-a-later-rival", "gains-a-member", "changes-protect")
 
-CHANGE_S = 3
+# The times derive from the code's constants, so that each scene stays on its side of the limit that it tests.
+CHANGE_S = POLL_S + 1
 """When the repository begins to misbehave. The instance has read the record once by then."""
-WAIT_S = 15
-_RUN_S = 18
+OUTAGE_S = 3 * POLL_S
+FREEZES_S = {"freezes-briefly": SILENCE_S - 2 * POLL_S, "freezes-long": SILENCE_S + POLL_S}
+"""The silence begins at the last read, up to POLL_S before a freeze. Only the long one exceeds SILENCE_S."""
+WAIT_S = 1.5 * SILENCE_S
+"""The `wait_s` of a start, which is enough to prove a holder dead."""
+CLOSE_S = math.ceil(WAIT_S / 2)
+DEATH_S = WAIT_S + SILENCE_S / 2
+"""When a holder that erases questions dies. The proof of that ends after the start's last deadline."""
+_RUN_S = math.ceil(POLL_S + OUTAGE_S + SILENCE_S)
+"""For how long an instance is asked: until it has proved a holder dead after an outage."""
 _PLACE = Place("host", "own lock")
 
 
@@ -92,8 +101,8 @@ class _Machine:
         self.link.is_down = how.startswith("fails")
         self.link.is_mounted = how != "vanishes"
         self._is_hanging = how == "hangs"
-        if how == "fails-for-6s":
-            self.loop.call_later(6, self.disturb, "works")
+        if how == "fails-briefly":
+            self.loop.call_later(OUTAGE_S, self.disturb, "works")
 
     @property
     def record(self) -> Record:
@@ -120,10 +129,10 @@ class _Machine:
             found = self.record
             if role == "keeps-asking":
                 self.record = found._replace(is_asked=True)
-            elif role == "closes-later" and second == 8:
+            elif role == "closes-later" and second >= CLOSE_S:
                 self.record = found._replace(is_closed=True, is_asked=False)
                 return
-            elif role == "erases-questions-for-20s" and second == 20:
+            elif role == "erases-and-dies" and second >= DEATH_S:
                 return
             elif found.run == "other" and found.is_asked:
                 answers = found.answers if role.startswith("erases") else found.answers + 1
@@ -199,9 +208,10 @@ async def _serve(machine: _Machine, start: str, other: str, repository: str, eve
 
     loop.create_task(machine.play_other(other))
     loop.call_later(CHANGE_S, machine.disturb, repository)
-    if event.startswith("is-frozen"):
-        loop.call_later(2.25, process.stall)
-        loop.call_later(8.25 if event == "is-frozen-for-6s" else 14.25, process.resume)
+    if event in FREEZES_S:
+        stall_s = POLL_S + 0.25  # The instance has just read the record.
+        loop.call_later(stall_s, process.stall)
+        loop.call_later(stall_s + FREEZES_S[event], process.resume)
     elif event == "finds-a-later-rival":
         node.host.protector.successor = lambda: Problem("timeline", "a rival", "")
     elif event == "gains-a-member":
@@ -278,4 +288,4 @@ def wait(repository: str, other: str, directory: str, start: str) -> str:
 
     app = _closed_store()
     with SimLoop() as loop:
-        return loop.run(main(), 200)
+        return loop.run(main(), 20 * SILENCE_S)

@@ -1,16 +1,55 @@
 """May this instance write? The rules of the writer record, as docs/internals/recovery.md explains them.
 
 The first two questions ask the pure functions of writer_decision.py. The others run a real `Writer` in
-virtual time (writer_runs.py). There, `serves, 4s Unavailable` means that the answer changes in second 4.
+virtual time (writer_runs.py).
 """
 
 import itertools
 from functools import cache
 
-from neumann.backup.files.writer_record import Record
+from neumann.backup.files.writer_record import SILENCE_S, Record
 from neumann.node.protection.writer_decision import State, decide, parting_record
 from tests.outcomes import writer_runs
 from tests.outcomes.harness import Case, Question
+from tests.outcomes.writer_runs import CHANGE_S, CLOSE_S, DEATH_S, FREEZES_S, OUTAGE_S
+
+LEGEND = f"""\
+May this instance write? To take the record, it asks the holder, and waits {SILENCE_S:g}s for an answer.
+
+The facts of one step, and of its end:
+
+    instance     It `starts`, `has-asked` the holder, `holds` the record, or `has-lost` it to another.
+    record       The record that it reads: `missing`, `unreadable`, its `own`, or `another's`.
+    origin       Whether the `same` run has begun the numbering of both records, an `other`, or `none`.
+    place        The other's directory: `elsewhere`, on a `clone` of this machine, or this one, `here`.
+                 With `here-but-empty`, this directory has no state to keep.
+    mark         A newcomer has `asked`, or a command that takes nothing has `inquired`. Or the holder has
+                 `answered` once more, or has `closed`.
+    number       The record's number, compared with the highest that the instance has seen.
+    silence      With this read, its question is unanswered for `almost` long enough, or just long `enough`.
+                 Or the first read after the question has `hung` for much longer.
+    start        Whether its start has `succeeded` or `failed`.
+    predecessor  Whether it has taken the record from another instance.
+
+The facts of a run:
+
+    repository   It `works`. Or after {CHANGE_S:g}s it `denies-writes`, `fails-briefly` for {OUTAGE_S:g}s,
+                 `fails-for-good`, `hangs`, or `vanishes` with its mount.
+    other        Another instance `has-closed` before this start. Or it only `inquires`, `asks-once`, or
+                 `keeps-asking` each second. Or it has taken the record: it then `has-died`, `runs` and
+                 answers, `closes-later` after {CLOSE_S:g}s, or `erases-questions` without an answer. With
+                 `erases-and-dies`, it does that for {DEATH_S:g}s. If it `is-of-another-cluster`, it runs, and
+                 the repository has nothing but its record.
+    directory    Its state is `kept`, or it is `empty`.
+    start        It `waits` for the record, or only `glances` at it, because it may start without it.
+                 It has started `with-the-record`, `in-an-outage`, or `promptly-in-an-outage` after a run that
+                 held the record. That outage ends a second after the start.
+    node         It `freezes-briefly` for {FREEZES_S["freezes-briefly"]:g}s, or `freezes-long` for \
+{FREEZES_S["freezes-long"]:g}s. Or it `finds-a-later-rival`
+                 timeline, `gains-a-member`, or `changes-protect`.
+
+In an outcome, `serves, 4s Unavailable` means that the answer changes in second 4.
+"""
 
 OWN = Record(run="own", host="host", directory="/data", lock="own lock")
 OTHER = Record(
@@ -41,7 +80,7 @@ PLACES = {
     "here": {"host": OWN.host, "lock": OWN.lock},
 }
 ORIGINS = {"same": "first", "none": "", "other": "second"}
-SILENCES_S = {"9s+0.5s": (9.0, 0.5), "9s+1s": (9.0, 1.0), "0s+60s": (0.0, 60.0)}
+SILENCES_S = {"almost": (SILENCE_S - 1, 0.5), "enough": (SILENCE_S - 1, 1.0), "hung": (0.0, 6 * SILENCE_S)}
 """For how long a question has been unanswered, and the time since the last read."""
 
 
@@ -177,7 +216,7 @@ QUESTIONS = (
         record_at_the_end,
     ),
     Question(
-        f"How does the wait of a start end, with wait_s={writer_runs.WAIT_S}?",
+        f"How does the wait of a start end, with wait_s={writer_runs.WAIT_S:g}?",
         {
             "repository": ("works", "denies-writes", "fails-for-good", "hangs", "vanishes"),
             "other": (
@@ -186,7 +225,7 @@ QUESTIONS = (
                 "runs",
                 "closes-later",
                 "erases-questions",
-                "erases-questions-for-20s",
+                "erases-and-dies",
                 "is-of-another-cluster",
             ),
             "directory": ("kept", "empty"),
@@ -195,7 +234,7 @@ QUESTIONS = (
         waiting,
     ),
     Question(
-        f"Does it serve? The other acts at once, and the repository changes after {writer_runs.CHANGE_S}s",
+        f"Does it serve? The other acts at once, and the repository changes after {CHANGE_S:g}s",
         _SERVING,
         serving,
     ),
