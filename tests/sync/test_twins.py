@@ -1,7 +1,4 @@
-"""The sync and the async API have the same methods and parameters, and each is documented in full.
-
-The "twin" of an async class or function is its sync counterpart, such as `SyncTable` for `Table`.
-"""
+"""The sync and the async API have the same methods and parameters, and each is documented in full."""
 
 import inspect
 import re
@@ -10,38 +7,18 @@ from annotationlib import Format
 import pytest
 
 import neumann
-import neumann.sync
+from tests.sync.twins import (
+    DIFFERENT_DOCSTRINGS,
+    FUNCTIONS,
+    TWINS,
+    function_pairs,
+    public_methods,
+    sync_wording,
+    with_docstring,
+)
 
-ITERATORS = ("SyncWatch", "SyncRows", "SyncFoundRows")
-"""These are not compared, because their async counterparts follow the protocol of async generators."""
-# Pairs of (async class, sync class).
-TWINS = [
-    (neumann.Store, neumann.sync.Store),
-    *(
-        (getattr(neumann, name.removeprefix("Sync")), getattr(neumann, name))
-        for name in neumann.__all__
-        if name.startswith("Sync") and name not in ITERATORS
-    ),
-]
 CLASSES = [cls for twins in TWINS for cls in twins]
 CLASSES += [neumann.Client, neumann.EmbeddedStore, neumann.SharedStore, neumann.TransactionQueue]
-FUNCTIONS = [(neumann.open, neumann.sync.open), (neumann.connect, neumann.sync.connect)]
-DIFFERENT_DOCSTRINGS = {
-    "open": "only the async store must be awaited",
-    "Store.close": "an async client closes for one event loop",
-    "Store.lead": "a task can be cancelled, but a thread cannot",
-    "Store.lock": "a task can be cancelled, but a thread cannot",
-    "Store.revert": "the async store reads the changes in another thread",
-    "Store.transact": "the function is async or plain",
-    "Store.watch": "a sync watch starts during the call",
-    "Queue.work": "handlers are tasks or threads",
-}
-"""The twins that behave differently, and how."""
-
-
-def public_methods(cls):
-    members = inspect.getmembers(cls, inspect.isfunction)
-    return {name: method for name, method in members if not name.startswith("_")}
 
 
 def written_signature(function):
@@ -56,11 +33,6 @@ def neutral_signature(function):
     return re.sub("Async|Sync", "", text)
 
 
-def neutral_words(function):
-    """Return the words of the docstring, without those that tell the two APIs apart."""
-    return re.sub(r"\b(async|await)\s|Sync|sync\.", "", function.__doc__).split()
-
-
 @pytest.mark.parametrize(("original", "twin"), TWINS)
 def test_twins_have_the_same_signatures(original, twin):
     expected = {name: neutral_signature(method) for name, method in public_methods(original).items()}
@@ -73,15 +45,22 @@ def test_the_functions_take_the_same_arguments(original, twin):
 
 
 def test_twins_have_the_same_docstrings():
-    pairs = list(FUNCTIONS)
-    for original, twin in TWINS:
-        pairs += [(method, getattr(twin, name)) for name, method in public_methods(original).items()]
-
     different = {
-        original.__qualname__ for original, twin in pairs if neutral_words(original) != neutral_words(twin)
+        original.__qualname__
+        for original, twin in function_pairs()
+        if sync_wording(original.__doc__) != twin.__doc__
     }
 
-    assert different == set(DIFFERENT_DOCSTRINGS)
+    assert different == set(DIFFERENT_DOCSTRINGS), "edit the async docstring, and run scripts/check --fix"
+
+
+@pytest.mark.parametrize("old", ["", '    """Old.\n\n    Text.\n    """\n'], ids=["missing", "outdated"])
+def test_a_copied_docstring_changes_nothing_else(old):
+    signature, body = "@decorated\ndef get(\n    key,\n):\n", "    # A comment.\n    return key\n"
+
+    source = with_docstring(signature + old + body, 1, '"""New."""')
+
+    assert source == f'{signature}    """New."""\n{body}'
 
 
 def test_each_docstring_has_the_arguments_the_result_and_the_errors():
