@@ -1,6 +1,6 @@
-"""Each row of "An embedded store" in docs/runbook.md ends its incident, as printed.
+"""Each procedure of docs/guides/embedded-runbook.md ends its incident, as printed.
 
-The rows run in an environment without the packages of the command line, and with a directory in place of S3.
+They run in an environment without the packages of the command line, and with a directory in place of S3.
 After each, the application writes once more and loses its disk. Its next start must have every row.
 """
 
@@ -21,8 +21,8 @@ from tests.support.pages import DOCS, blocks
 
 pytestmark = pytest.mark.integration
 
-PAGE = DOCS / "runbook.md"
-SECTION = "An embedded store"
+PAGE = DOCS / "guides/embedded-runbook.md"
+PREAMBLE, *PROCEDURES = blocks(PAGE)
 BEFORE_MIGRATION = {"old": 1}
 ALL_ROWS = {**BEFORE_MIGRATION, "migrated": 2}
 
@@ -39,13 +39,6 @@ class Outcome(NamedTuple):
     rows: dict[str, object]
     placeholders: dict[str, object] = {}  # noqa: RUF012
     is_repaired: bool = False
-
-
-def printed_rows() -> dict[str, str]:
-    """Return the program of each row of the table, by the text of its incident."""
-    section = PAGE.read_text().partition(f"## {SECTION}\n")[2].partition("\n## ")[0]
-    cells = re.findall(r"^\| (.+) \| (`.+`) \|$", section, re.MULTILINE)
-    return {incident: "\n".join(line.strip("`") for line in code.split("<br>")) for incident, code in cells}
 
 
 def application(directory: str = "data") -> neumann.sync.Store:
@@ -137,12 +130,12 @@ def remove_protect() -> Outcome:
     return Outcome(ALL_ROWS)
 
 
-# What causes each incident, by the words with which its row begins.
+# What causes each incident, by the words with which its heading begins.
 INCIDENTS: dict[str, Callable[[], Outcome]] = {
     "The disk is lost": lose_disk,
     "The data directory is corrupt": lose_identity,
     "The repository's directory is lost": lose_repository,
-    "Both are lost": lose_both,
+    "The disk and the repository are lost": lose_both,
     "A backup is corrupt": corrupt_backup,
     "All writes since": regret_migration,
     "An application without a volume": regret_migration_without_volume,
@@ -152,15 +145,15 @@ INCIDENTS: dict[str, Callable[[], Outcome]] = {
 }
 
 
-def test_every_row_has_an_incident():
-    rows = printed_rows()
+def test_every_procedure_has_an_incident():
+    headings = [block.section for block in PROCEDURES]
 
-    assert len(rows) == len(INCIDENTS)
-    assert all(map(str.startswith, rows, INCIDENTS, strict=False))
+    assert len(headings) == len(INCIDENTS)
+    assert all(map(str.startswith, headings, INCIDENTS, strict=False))
 
 
 @pytest.mark.parametrize("incident", INCIDENTS, ids=[cause.__name__ for cause in INCIDENTS.values()])
-def test_a_row_ends_its_incident(incident, tmp_path, monkeypatch):
+def test_a_procedure_ends_its_incident(incident, tmp_path, monkeypatch):
     """Bug: several of these incidents needed neumann-admin, which the base installation cannot run."""
     monkeypatch.chdir(tmp_path)
     hide_command_line(tmp_path, monkeypatch)
@@ -170,11 +163,10 @@ def test_a_row_ends_its_incident(incident, tmp_path, monkeypatch):
         db.put("t", "migrated", 2)
     outcome = INCIDENTS[incident]()
 
-    # The reader runs the section's block, and then the row.
-    [preamble] = [block.text for block in blocks(PAGE) if block.section == SECTION]
-    [row] = [code for text, code in printed_rows().items() if text.startswith(incident)]
+    # The reader runs the page's first block, and then that of the incident.
+    [procedure] = [block.text for block in PROCEDURES if block.section.startswith(incident)]
     values = [f"{name} = {value!r}" for name, value in outcome.placeholders.items()]
-    run_program("\n".join([preamble.replace("s3://backups/app", "backups"), *values, row]))
+    run_program("\n".join([PREAMBLE.text.replace("s3://backups/app", "backups"), *values, procedure]))
     if outcome.is_repaired:
         assert neumann.Repository("backups").verify().ok
 

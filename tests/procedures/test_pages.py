@@ -28,6 +28,8 @@ EXECUTED = {
     "guides/ransomware.md": {"console", "sh"},  # test_repositories_page.py
     "guides/undo.md": {"console", "python"},  # test_undo_page.py
     "runbook.md": {"console", "python", "toml"},  # test_runbook_page.py, test_full_disk.py
+    "guides/old-disk-images.md": {"console"},  # test_rollback.py
+    "guides/embedded-runbook.md": {"python"},  # tests/embedded/test_incidents_page.py
     "internals/tour.md": {"python", "sh"},  # test_tour.py
     "internals/performance.md": {"sh"},  # tests/bench/test_page.py
     "guides/python.md": {"python"},  # test_python.py

@@ -1,7 +1,7 @@
-"""Runs "Machines were rolled back" of docs/runbook.md on real processes.
+"""Runs docs/guides/old-disk-images.md on real processes.
 
 All nodes are reset to older disk images and accept new writes, so their rows diverge from the archive's. The
-runbook compares the two, and then either restores from the archive, or keeps the present rows. The tests use
+page compares the two, and then either restores from the archive, or keeps the present rows. The tests use
 three keys: "before" is in the images, "later" was written after them and rolled back, and "since" was written
 after the rollback.
 """
@@ -22,16 +22,16 @@ from tests.support.site import NODES, PageCommand, Site, dialogue
 
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
-PAGE = DOCS / "runbook.md"
-# The three blocks of commands in that section.
-COMPARE, RESTORE, KEEP = (block for block in blocks(PAGE) if block.section == "Machines were rolled back")
+PAGE = DOCS / "guides/old-disk-images.md"
+RUNBOOK_SECTION = "Machines were rolled back"  # Remedies name it, and it leads to the page.
+COMPARE, RESTORE, KEEP = blocks(PAGE)
 END_OF_DIFF = "restored.jsonl)"
 CARRY_OVER = re.findall(r"`([^`\n]* rows\.jsonl[^`\n]*)`", PAGE.read_text())
-"""The commands in the section's prose that import chosen differences."""
+"""The commands in the page's prose that import chosen differences."""
 
 
 class Rollback(Site):
-    """The runbook's machines, with a cluster that archives with `protect` or with `cp`.
+    """The page's machines, with a cluster that archives with `protect` or with `cp`.
 
     `cp` fails while the file `outage` exists.
     """
@@ -117,7 +117,7 @@ class Rollback(Site):
         return {re.search(r'"key": "(.*?)"', line)[1]: line[0] for line in self.differences}
 
     def carry_over(self, sign):
-        """Import the differences that have this sign, as the runbook describes."""
+        """Import the differences that have this sign, as the page describes."""
         chosen = [line for line in self.differences if line[0] == sign]
         (self.root / "n1/tmp/chosen.txt").write_text("\n".join(chosen))
         for command in CARRY_OVER:
@@ -183,7 +183,7 @@ def write_in_a_lost_segment(site):
 def test_a_restore_brings_back_what_the_comparison_shows(tmp_path, nodes, archiving):
     with contextlib.closing(Rollback(tmp_path, archiving, nodes)) as site:
         site.roll_back_after(one_write)
-        site.cluster.wait_for(lambda status: COMPARE.section in status["remedy"], "the remedy leads here")
+        site.cluster.wait_for(lambda status: RUNBOOK_SECTION in status["remedy"], "the remedy leads here")
         assert site.compare() == {"since": "<", "later": ">"}
 
         if archiving == "cp":  # as the remedy prints it
