@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from neumann import Repository
+from neumann.backup.files.records import LOSSES
 from neumann.backup.restorable.losses import read_losses
 from tests.backup.files.loss_faults import FAULTS as CURRENT_FAULTS
 from tests.backup.files.loss_faults import oldest
@@ -34,7 +35,7 @@ def test_a_loss_is_known_from_the_record_of_0_3_0_and_from_fields(months, fault)
 
     # The first check records each problem as fields.
     reported = len(repo.verify().problems)
-    record = files.read_record("log", "losses")
+    record = files.get(LOSSES)
     segments = read_losses(files).segments
     assert len(record["losses"]) == reported > 0
 
@@ -45,7 +46,7 @@ def test_a_loss_is_known_from_the_record_of_0_3_0_and_from_fields(months, fault)
         assert read_losses(files).segments == segments
 
     # The fields suffice, whatever the messages say.
-    files.write_record("log", "losses", record | {"errors": ["reworded"] * reported})
+    files.put(LOSSES, record | {"errors": ["reworded"] * reported})
     assert_losses_are_known()
 
     # So do the messages of 0.3.0, without fields.
