@@ -31,7 +31,7 @@ from neumann.format.naming import read_naming
 from neumann.node.replica import applier
 from neumann.node.replica.changes.written import ProposedWrites
 from neumann.offline.changes import dependencies, runs, trace
-from neumann.offline.changes.selection import Selection
+from neumann.offline.changes.selection import RowSelection
 from neumann.offline.tools import inspect
 from neumann.storage.machine import apply
 from neumann.storage.machine.conditions import conditions_of
@@ -306,7 +306,7 @@ def its_puts_survive_without_its_conditions(applied):
 def the_history_of_its_rows_evaluates_its_conditions(applied):
     for key in KEYS:
         with mock.patch.object(dependencies, "_newest_first", return_value=[(1, applied.command)]):
-            needed = dependencies.needed_entries(None, [], 0, Selection([TABLE], key=key))
+            needed = dependencies.needed_entries(None, [], 0, RowSelection([TABLE], key=key))
 
         is_needed = applied.read and row_key(TABLE, key) in applied.written
         assert needed == ({1} if is_needed else set())

@@ -66,7 +66,7 @@ class _LazyCommands(Mapping[str, click.Command]):
         return len(COMMANDS_BY_NAME)
 
 
-class _Group(click.Group):
+class _CommandGroup(click.Group):
     """A click group with a short and a long help, examples, and suggestions for mistyped commands."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -163,7 +163,7 @@ def _print_long_help(ctx: click.Context, _: click.Parameter, is_given: bool) -> 
 
 
 @click.group(
-    cls=_Group,
+    cls=_CommandGroup,
     commands=_LazyCommands(),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 110},
 )

@@ -11,7 +11,7 @@ from neumann.format.history import History
 _MAGIC = b"NEUCLM01"
 
 
-class Claim(NamedTuple):
+class RepositoryClaim(NamedTuple):
     """Identifies the cluster that owns a repository.
 
     Attributes:
@@ -24,14 +24,14 @@ class Claim(NamedTuple):
     is_first_start: bool
 
 
-def encode(claim: Claim) -> bytes:
+def encode(claim: RepositoryClaim) -> bytes:
     return record.encode(_MAGIC, [history_format.to_plain(claim.history), claim.is_first_start])
 
 
-def decode(data: bytes, where: str) -> Claim:
+def decode(data: bytes, where: str) -> RepositoryClaim:
     """Decode a claim, or raise Corrupt. `where` names the file in errors."""
     try:
         history, is_first_start = checked(record.decode(_MAGIC, data, where), (tuple, bool))
-        return Claim(history_format.from_plain(history), is_first_start)
+        return RepositoryClaim(history_format.from_plain(history), is_first_start)
     except ValueError as error:
         raise Corrupt(f"{where}: not a claim: {error}") from error

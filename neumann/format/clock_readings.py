@@ -12,7 +12,7 @@ from neumann.format.ids import Timeline
 _MAGIC = b"NEUCLK01"
 
 
-class Reading(NamedTuple):
+class ClockReading(NamedTuple):
     """The entries up to `last_index` were committed when the wall clock showed `wall_ns`.
 
     Log time was then `log_ns`.
@@ -23,11 +23,11 @@ class Reading(NamedTuple):
     log_ns: int
 
 
-def encode(timeline: Timeline, readings: Sequence[Reading]) -> bytes:
+def encode(timeline: Timeline, readings: Sequence[ClockReading]) -> bytes:
     return record.encode(_MAGIC, [timeline, readings])
 
 
-def decode(data: bytes, where: str) -> tuple[Timeline, list[Reading]]:
+def decode(data: bytes, where: str) -> tuple[Timeline, list[ClockReading]]:
     """Decode the timeline and its readings, or raise Corrupt or FormatTooNew. `where` names the file."""
     timeline, readings = record.decode(_MAGIC, data, where)
-    return Timeline(*timeline), [Reading(*reading) for reading in readings]
+    return Timeline(*timeline), [ClockReading(*reading) for reading in readings]

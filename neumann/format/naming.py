@@ -22,7 +22,7 @@ NAME_CHARACTERS_MAX = 100
 _KEY = re.compile(r"([0-9]{1,20}) ([0-9]{1,20}) (.+)")
 
 
-class Writer(NamedTuple):
+class ProgramRun(NamedTuple):
     """One run of a program. `run` is the id of its first session, or 0 for the writes without a session."""
 
     name: str
@@ -85,12 +85,12 @@ def _is_name(text: str) -> bool:
     return 0 < len(text) <= NAME_CHARACTERS_MAX and text.isprintable() and ":" not in text and text != UNNAMED
 
 
-def encode_naming(session: int, writer: Writer) -> bytes:
+def encode_naming(session: int, writer: ProgramRun) -> bytes:
     """Return the command that names a session."""
     return encode_batch([(CHECK, WRITER_TABLE, f"{session} {writer.run} {writer.name}", (ABSENT,), None)])
 
 
-def read_naming(command: object) -> tuple[int, Writer] | None:
+def read_naming(command: object) -> tuple[int, ProgramRun] | None:
     """Return the session that a decoded command names, and its writer. None for any other command."""
     match command:
         # The shape of a batch that has no session of its own, and exactly one operation (command.py).
@@ -98,5 +98,5 @@ def read_naming(command: object) -> tuple[int, Writer] | None:
             if (op, row_op, table) == (BATCH, CHECK, WRITER_TABLE) and (parts := _KEY.fullmatch(key)):
                 session, run, name = parts.groups()
                 if int(run) and _is_name(name):
-                    return int(session), Writer(name, int(run))
+                    return int(session), ProgramRun(name, int(run))
     return None

@@ -17,7 +17,7 @@ from neumann.errors import BadInput, NeumannError, OutcomeUnknown, TooLarge, Una
 from neumann.format import command, validation
 from neumann.format.command import Command
 from neumann.format.ids import Timeline
-from neumann.format.naming import Writer, encode_naming
+from neumann.format.naming import ProgramRun, encode_naming
 from neumann.node.forwarding import LEADER_WAIT_S, REQUEST_TIMEOUT_S, ForwardedWrites
 from neumann.node.lifecycle.host import Host
 from neumann.storage.machine.outcome import Outcome, index_of
@@ -41,7 +41,7 @@ log = get_logger(__name__)
 
 
 @dataclass(slots=True)
-class _Run:
+class _WriterRun:
     """The current run of one writer. Times are those of the event loop.
 
     Attributes:
@@ -69,7 +69,7 @@ class NamedWrites:
         self._host = host
         self._writes = writes
         self._timeline: Timeline | None = None
-        self._runs: dict[str, _Run] = {}
+        self._runs: dict[str, _WriterRun] = {}
         # When the recent attempts to open a session began, for the rate limit.
         self._openings_s: list[float] = []
         self._next_warning_s = 0.0
@@ -101,7 +101,7 @@ class NamedWrites:
                 run.next_opening_s = 0.0
             now_s = loop.time()
 
-    def _touch_run(self, name: str, now_s: float) -> _Run | None:
+    def _touch_run(self, name: str, now_s: float) -> _WriterRun | None:
         """Return the current run of this name, if there is one, and restart its idle time."""
         timeline = self._host.running_replica().identity.timeline
         if timeline != self._timeline:  # After a restore, the same number may be another client's session.
@@ -122,7 +122,7 @@ class NamedWrites:
         loop = asyncio.get_running_loop()
         for _ in range(_OPENING_ATTEMPTS):
             now_s = loop.time()
-            run = self._touch_run(name, now_s) or _Run(name, now_s)
+            run = self._touch_run(name, now_s) or _WriterRun(name, now_s)
             if now_s < run.next_opening_s or now_s >= deadline_s:
                 return
 
@@ -167,12 +167,12 @@ class NamedWrites:
             return False
         return True
 
-    async def _open_session(self, run: _Run, begun_s: float) -> None:
+    async def _open_session(self, run: _WriterRun, begun_s: float) -> None:
         """Open a session and name it. The outcome of the naming entry does not matter: it is in the log."""
         session = 0
         try:
             session = index_of(*await self._writes.write(command.encode_open(), REQUEST_TIMEOUT_S))
-            writer = Writer(run.name, run.first_session or session)
+            writer = ProgramRun(run.name, run.first_session or session)
             await self._writes.write(encode_naming(session, writer), REQUEST_TIMEOUT_S)
         except TooLarge as error:  # The name exceeds limits.key_bytes_max, so trying again would not help.
             run.next_opening_s = begun_s + RENEWAL_S
@@ -199,7 +199,7 @@ class NamedWrites:
             log.warning("the writer %r got no session, so history may show it as unnamed: %s", name, reason)
 
 
-def _encode(plain: Command, run: _Run | None) -> tuple[int, bytes]:
+def _encode(plain: Command, run: _WriterRun | None) -> tuple[int, bytes]:
     """Encode the command with the run's next serial. Return its session (0 for none) and its bytes."""
     if run is not None and run.session:
         run.serial += 1

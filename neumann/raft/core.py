@@ -36,7 +36,7 @@ from neumann.raft.quorum import Vote
 from neumann.raft.reads import NO_ROUND
 from neumann.raft.ready import Ready
 from neumann.raft.replication import Leadership
-from neumann.raft.state import Role, State
+from neumann.raft.state import RaftState, Role
 
 _NO_PROGRESS: Mapping[str, Progress] = MappingProxyType({})
 
@@ -45,7 +45,7 @@ class Raft:
     """One node's part in the consensus. It delegates to `Election`, `Follower` and `Leadership`."""
 
     def __init__(self, config: RaftConfig, initial: InitialState, random: Random) -> None:
-        self._state = State(config, initial)
+        self._state = RaftState(config, initial)
         self._election = Election(self._state, random)
         self._follower = Follower(self._state)
         self.memberships = self._state.memberships

@@ -28,7 +28,7 @@ from neumann.format.message import VoteReply, VoteRequest
 from neumann.raft import quorum
 from neumann.raft.config import Random
 from neumann.raft.quorum import Vote
-from neumann.raft.state import NO_FLOOR, Role, State
+from neumann.raft.state import NO_FLOOR, RaftState, Role
 
 DOUBLINGS_MAX = 4
 """How often the timeout may double. The default then is at least 8 s, for the four syncs of two votes."""
@@ -49,7 +49,7 @@ class Election:
         "is_deferred",
     )
 
-    def __init__(self, state: State, random: Random) -> None:
+    def __init__(self, state: RaftState, random: Random) -> None:
         self._state = state
         self._random = random
         self._granted: set[str] = set()

@@ -13,7 +13,7 @@ from neumann.format.frame import Frame
 from neumann.format.ids import LogPoint
 from neumann.format.message import Append, AppendReply, SnapshotOffer
 from neumann.raft.reads import NO_ROUND
-from neumann.raft.state import State
+from neumann.raft.state import RaftState
 
 
 class Follower:
@@ -21,7 +21,7 @@ class Follower:
 
     __slots__ = ("_round_acknowledged", "_state")
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: RaftState) -> None:
         self._state = state
         self._round_acknowledged = 0
         """The last round that got a reply ahead of a pending sync. One such reply per round is enough."""

@@ -34,13 +34,13 @@ from neumann.raft import quorum
 from neumann.raft.holdback import Holdback
 from neumann.raft.progress import Mode, Progress, successor
 from neumann.raft.reads import NO_ROUND, Reads
-from neumann.raft.state import State
+from neumann.raft.state import RaftState
 
 
 class Leadership:
     """The paper's "volatile state on leaders", with the leader's timers and rules, for one term."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: RaftState) -> None:
         self._state = state
         self.first_index = state.log.last.index + 1
         """The index of this term's first entry. `N >= first_index` means `log[N].term == currentTerm`."""

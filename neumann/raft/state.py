@@ -23,7 +23,7 @@ from neumann.raft.membership import Memberships
 from neumann.raft.ready import Outbox
 
 NO_FLOOR = (0, 0)
-"""The `State.floor` of a node that has no lost entries to catch up on."""
+"""The `RaftState.floor` of a node that has no lost entries to catch up on."""
 
 
 class Role(StrEnum):
@@ -35,7 +35,7 @@ class Role(StrEnum):
     LEADER = "leader"
 
 
-class State:
+class RaftState:
     """The state that the parts of one core share. Nothing outside raft/ changes it."""
 
     def __init__(self, config: RaftConfig, initial: InitialState) -> None:

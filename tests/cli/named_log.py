@@ -11,7 +11,7 @@ from neumann.client.rows import batch_of
 from neumann.env.disk import RealDisk
 from neumann.format import command
 from neumann.format.frame import Kind
-from neumann.format.naming import Writer, encode_naming
+from neumann.format.naming import ProgramRun, encode_naming
 from tests.support.histories import SECOND, Cluster
 
 
@@ -35,7 +35,7 @@ class Log:
         """
         session = self.append(command.encode_open())
         if name:
-            self.append(encode_naming(session, Writer(name, run or session)))
+            self.append(encode_naming(session, ProgramRun(name, run or session)))
         return session
 
     def write(self, session, *operations):

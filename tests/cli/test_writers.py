@@ -22,10 +22,10 @@ from neumann import Delete, Extend, Put
 from neumann.backup.files.access import opened
 from neumann.errors import BadInput
 from neumann.format import command
-from neumann.format.naming import Writer, encode_naming, name_like
+from neumann.format.naming import ProgramRun, encode_naming, name_like
 from neumann.offline.changes.filters import Filter
-from neumann.offline.changes.log_window import Query
-from neumann.offline.changes.selection import Selection
+from neumann.offline.changes.log_window import HistoryQuery
+from neumann.offline.changes.selection import RowSelection
 from neumann.offline.changes.steps import timed_steps
 from neumann.offline.changes.summary import summarize
 
@@ -156,7 +156,7 @@ def test_a_run_that_began_before_the_window(log, history):
     # The session, its name and its writes are in three segments.
     session = log.open()
     log.cluster.seal()
-    log.append(encode_naming(session, Writer("job.py", session)))
+    log.append(encode_naming(session, ProgramRun("job.py", session)))
     log.cluster.seal()
     since, *_ = [log.write(session, Put("t", key, 1)) for key in "abc"]
 
@@ -253,7 +253,7 @@ def test_each_pass_over_the_log_reports_its_progress(log):
     steps = timed_steps(lambda title, done, total, _: shares.update({title: done / total}), interval_s=0)
 
     with opened(log.repo().location, "") as (env, files):
-        summarize(env, files, Query(Selection(None), Filter(writer="job.py")), steps)
+        summarize(env, files, HistoryQuery(RowSelection(None), Filter(writer="job.py")), steps)
 
     assert list(shares.values()) == [1, 1, 1]  # Each of the three passes ends at 100 %.
 

@@ -28,8 +28,8 @@ _INITIAL_WRITE = Call("first", begun_ns=0, ended_ns=0, reads={}, writes=dict.fro
 # Code that breaks the cache of a reading process. The check must notice each of these bugs.
 _PLANTED = {
     "cached reads are not validated": """
-from neumann.client.transactions.attempt import Attempt
-Attempt._are_current = lambda self, rows: True
+from neumann.client.transactions.attempt import TransactionAttempt
+TransactionAttempt._are_current = lambda self, rows: True
 """,
     "the rows of a dead node stay valid": """
 from neumann.env.shared_page import PageConnection

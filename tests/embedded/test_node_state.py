@@ -8,7 +8,7 @@ line of events, which `state_after` explains and replays.
 import pytest
 
 from neumann.embedded.control_messages import READY, Attached
-from neumann.embedded.node_state import Failure, NodeState
+from neumann.embedded.node_state import NodeFailure, NodeState
 from neumann.error_flags import CLEANUP_AT_EXIT, LAST_UPLOAD_TO, LOST_DIRECTORY
 from neumann.errors import StorageFailed, Unavailable
 
@@ -51,7 +51,7 @@ def state_after(events: str) -> NodeState:
             case "closed":  # The node stops because of `close`.
                 node.stopped(has_checked_upload=True, is_leaving=True)
             case "upload-fails":
-                if node.failed(UPLOAD_FAILED, is_leaving=False) is Failure.LAST_UPLOAD:
+                if node.failed(UPLOAD_FAILED, is_leaving=False) is NodeFailure.LAST_UPLOAD:
                     node.stopped(has_checked_upload=True, is_leaving=False)
             case "cleaned":  # An exit handler has deleted the directory.
                 node.failed(DELETED_AT_EXIT, is_leaving=False)
@@ -160,14 +160,14 @@ def test_what_close_raises_if_nothing_else_happens(events, restarts_for_upload, 
 @pytest.mark.parametrize(
     ("events", "error", "meaning"),
     [
-        ("protect own ready leave", DIRECTORY_LOST, Failure.LOST_DIRECTORY),
-        ("protect own", DISK_FAILED, Failure.OWN),
-        ("protect other", DISK_FAILED, Failure.OTHER_START),
-        ("protect other ready leave", UPLOAD_FAILED, Failure.OWN),
-        ("protect own ready exit", UPLOAD_FAILED, Failure.LAST_UPLOAD),
-        ("protect own ready exit", DISK_FAILED, Failure.RESTARTABLE),
-        ("protect other ready exit", UPLOAD_FAILED, Failure.RESTARTABLE),
-        ("protect own ready", UPLOAD_FAILED, Failure.RESTARTABLE),
+        ("protect own ready leave", DIRECTORY_LOST, NodeFailure.LOST_DIRECTORY),
+        ("protect own", DISK_FAILED, NodeFailure.OWN),
+        ("protect other", DISK_FAILED, NodeFailure.OTHER_START),
+        ("protect other ready leave", UPLOAD_FAILED, NodeFailure.OWN),
+        ("protect own ready exit", UPLOAD_FAILED, NodeFailure.LAST_UPLOAD),
+        ("protect own ready exit", DISK_FAILED, NodeFailure.RESTARTABLE),
+        ("protect other ready exit", UPLOAD_FAILED, NodeFailure.RESTARTABLE),
+        ("protect own ready", UPLOAD_FAILED, NodeFailure.RESTARTABLE),
     ],
 )
 def test_what_a_failure_means(events, error, meaning):

@@ -25,7 +25,7 @@ from neumann.env.files import write_durable
 from neumann.env.place import Place
 from neumann.errors import InUse, RefusedByState, WrongHistory
 from neumann.node.lifecycle.admission import Admission
-from neumann.node.protection.one_writer import Writer
+from neumann.node.protection.one_writer import WriterGuard
 from tests.campaigns.instances.blocking import PausingThread, in_worker, pause
 from tests.campaigns.instances.bucket import DATA_DIR
 from tests.embedded.simulated_app import simulated
@@ -91,7 +91,9 @@ async def refusal_of_old_machine(app, *, may_replace=False):
     config = config_of(DATA_DIR, NODE_ID, {"protect": app.bucket.location})
 
     with pytest.raises((RefusedByState, WrongHistory)) as refused:
-        await process.call(Admission(files, config, may_replace=may_replace).admit(Writer(files, config)))
+        await process.call(
+            Admission(files, config, may_replace=may_replace).admit(WriterGuard(files, config))
+        )
     process.kill()
     return refused.value
 

@@ -44,7 +44,7 @@ from neumann.format.message import (
     VoteReply,
     VoteRequest,
 )
-from neumann.format.naming import Writer, encode_naming
+from neumann.format.naming import ProgramRun, encode_naming
 from neumann.format.node_files import Diverged, Identity, SyncMark, Vote
 from neumann.format.restored import Restored
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
@@ -356,7 +356,7 @@ def _command_examples() -> dict[str, Example]:
         "batch": BATCH,
         "open": command.encode_open(),
         "put_in_session": command.with_session(PUT_BERLIN, 7, 3),
-        "naming": encode_naming(9, Writer("app.py", 7)),
+        "naming": encode_naming(9, ProgramRun("app.py", 7)),
     }
     return {
         name: Example(

@@ -18,7 +18,7 @@ import pytest
 from neumann.errors import BadInput, NeumannError, OutcomeUnknown, Paused, Unavailable
 from neumann.format import command
 from neumann.format.limits import SESSION_SERIALS_MAX, SESSIONS_MAX
-from neumann.format.naming import Writer, read_naming
+from neumann.format.naming import ProgramRun, read_naming
 from neumann.node import named_writes
 from neumann.node.forwarding import LEADER_WAIT_S
 from neumann.node.named_writes import NAMES_MAX, OPENINGS_MAX
@@ -51,7 +51,7 @@ class Site:
         put = command.put("t", key, command.pack_value(0))
         return index_of(*await process.call(node.named_writes.write(name, put, timeout_s)))
 
-    def write_as(self, *names) -> list[Writer | None]:
+    def write_as(self, *names) -> list[ProgramRun | None]:
         """Write concurrently under these names, and return each write's writer in the log, or None."""
         indexes = self.run_concurrently(map(self.write, names))
         log = self.log()

@@ -1,4 +1,4 @@
-"""The table of starts. Each case runs the real `Admission` and `Writer` in virtual time.
+"""The table of starts. Each case runs the real `Admission` and `WriterGuard` in virtual time.
 
 start_scenes.py builds the directories and the repositories.
 """
@@ -19,7 +19,7 @@ from neumann.node.discovery.local_disk import look
 from neumann.node.lifecycle import holder_note, protection_note, seen_rivals
 from neumann.node.lifecycle.admission import Admission
 from neumann.node.lifecycle.restoring import check_repository
-from neumann.node.protection.one_writer import Writer
+from neumann.node.protection.one_writer import WriterGuard
 from neumann.node.protection.writer_decision import POLL_S
 from tests.campaigns.instances.blocking import PausingThread, pause
 from tests.campaigns.instances.bucket import DATA_DIR, Bucket
@@ -200,7 +200,7 @@ class Start:
         settings = self._case["settings"]
         may_replace = settings in ("restore", "member", "restart")
         admission = Admission(self, self._config, wait_s=WAIT_S, may_replace=may_replace)
-        writer = Writer(self, self._config, on_answer=partial(setattr, self, "_has_reported", True))
+        writer = WriterGuard(self, self._config, on_answer=partial(setattr, self, "_has_reported", True))
         history_before, retired_before = self._on_disk().history, self._retired()
 
         try:

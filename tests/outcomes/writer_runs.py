@@ -1,7 +1,8 @@
-"""Runs a real `Writer` in virtual time, for the table in writers.py.
+"""Runs a real `WriterGuard` in virtual time, for the table in writers.py.
 
 The directory and the repository are those of a store that has run once and closed. The node is a stand-in,
-and the other instance is a script that edits the writer record. Only public methods of `Writer` are called.
+and the other instance is a script that edits the writer record. Only public methods of `WriterGuard` are
+called.
 """
 
 import asyncio
@@ -24,7 +25,7 @@ from neumann.format.names import Paths
 from neumann.format.status import Problem
 from neumann.node.lifecycle import holder_note
 from neumann.node.lifecycle.admission import GLANCE_S, outlast
-from neumann.node.protection.one_writer import Writer
+from neumann.node.protection.one_writer import WriterGuard
 from neumann.node.protection.writer_decision import POLL_S
 from tests.campaigns.instances.bucket import DATA_DIR
 from tests.embedded.simulated_app import SimulatedApp
@@ -168,8 +169,8 @@ class _Thread:
         pass
 
 
-def _node_on(machine: _Machine, writer: Writer) -> SimpleNamespace:
-    """Return what a `Writer` uses of a running node without other members."""
+def _node_on(machine: _Machine, writer: WriterGuard) -> SimpleNamespace:
+    """Return what a `WriterGuard` uses of a running node without other members."""
 
     async def until(condition, timeout_s) -> None:
         assert condition()
@@ -201,7 +202,7 @@ def serve(start: str, other: str, repository: str, node: str) -> Run:
 async def _serve(machine: _Machine, start: str, other: str, repository: str, event: str) -> Run:
     loop = machine.loop
     process = loop.process("instance")
-    writer = Writer(machine, machine.config)
+    writer = WriterGuard(machine, machine.config)
     node = _node_on(machine, writer)
     await process.call(_start(machine, writer, start))
     process.run(writer.attach, node)
@@ -242,7 +243,7 @@ async def _serve(machine: _Machine, start: str, other: str, repository: str, eve
     return Run(refusals, row_caches, uploads, has_note, " ".join(filter(None, left)))
 
 
-async def _start(machine: _Machine, writer: Writer, start: str) -> None:
+async def _start(machine: _Machine, writer: WriterGuard, start: str) -> None:
     """Take the steps of `Admission` for a directory that is kept."""
     if start == "promptly-in-an-outage":
         env, location = machine.file_env(), machine.config.backup.protect
@@ -258,7 +259,7 @@ async def _start(machine: _Machine, writer: Writer, start: str) -> None:
     machine.loop.call_later(1, machine.disturb, "works")
 
 
-def _upload(writer: Writer) -> str:
+def _upload(writer: WriterGuard) -> str:
     try:
         writer.check_upload()
     except NeumannError as error:
@@ -271,7 +272,7 @@ def wait(repository: str, other: str, directory: str, start: str) -> str:
 
     async def main() -> str:
         machine = _Machine(loop, app)
-        writer = Writer(machine, machine.config)
+        writer = WriterGuard(machine, machine.config)
         loop.create_task(machine.play_other(other))
         await asyncio.sleep(0.25)
 

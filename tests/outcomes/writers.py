@@ -1,6 +1,6 @@
 """May this instance write? The rules of the writer record, as docs/internals/recovery.md explains them.
 
-The first two questions ask the pure functions of writer_decision.py. The others run a real `Writer` in
+The first two questions ask the pure functions of writer_decision.py. The others run a real `WriterGuard` in
 virtual time (writer_runs.py).
 """
 
@@ -8,7 +8,7 @@ import itertools
 from functools import cache
 
 from neumann.backup.files.writer_record import SILENCE_S, Record
-from neumann.node.protection.writer_decision import State, decide, parting_record
+from neumann.node.protection.writer_decision import InstanceState, decide, parting_record
 from tests.outcomes import writer_runs
 from tests.outcomes.harness import Case, Question
 from tests.outcomes.writer_runs import CHANGE_S, CLOSE_S, DEATH_S, FREEZES_S, OUTAGE_S
@@ -59,10 +59,10 @@ QUESTION = OTHER._replace(is_asked=True)
 HELD = OWN._replace(number=5, answers=1, origin="first")
 
 STATES = {
-    "starts": State(OWN),
-    "has-asked": State(OWN, question=QUESTION),
-    "holds": State(HELD),
-    "has-lost": State(HELD._replace(number=4), winner=OTHER),
+    "starts": InstanceState(OWN),
+    "has-asked": InstanceState(OWN, question=QUESTION),
+    "holds": InstanceState(HELD),
+    "has-lost": InstanceState(HELD._replace(number=4), winner=OTHER),
 }
 """In each state but the first, the highest number that the instance has seen is 5, with one answer."""
 NUMBERS = {"lower": 4, "same": 5, "higher": 6}
@@ -110,7 +110,7 @@ def step_after_a_read(case: Case) -> str | None:
     return f"{_role(state)}{_written(write, found, state)}"
 
 
-def _role(state: State) -> str:
+def _role(state: InstanceState) -> str:
     if state.winner is not None:
         return "has lost"
     if state.is_holder:
@@ -120,7 +120,7 @@ def _role(state: State) -> str:
     return f"has waited {state.silent_s:g}s" if state.silent_s else "begins to wait"
 
 
-def _written(write: Record | None, found: Record | None, state: State) -> str:
+def _written(write: Record | None, found: Record | None, state: InstanceState) -> str:
     if write is None:
         return ""
     if write.run != OWN.run:
@@ -143,7 +143,7 @@ def record_at_the_end(case: Case) -> str:
         "another's": OTHER,
     }
     previous = OTHER._replace(number=4, **MARKS["inquired"]) if case["predecessor"] == "yes" else None
-    state = State(HELD, previous=previous)
+    state = InstanceState(HELD, previous=previous)
 
     write = parting_record(state, records[case["record"]], has_run=case["start"] == "succeeded")
     if write is None:

@@ -25,7 +25,7 @@ def stripped_lines(text):
 
 def test_each_named_function_is_defined_in_its_file():
     links = re.findall(r"\[`([\w.]+)`\]\(\.\./\.\./(neumann/\S+)\.py\)", TOUR.read_text())
-    assert ("Writer._drain", "neumann/storage/wal/writer") in links
+    assert ("LogWriter._drain", "neumann/storage/wal/writer") in links
 
     for name, file in links:
         module = file.replace("/", ".")

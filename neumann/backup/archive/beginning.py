@@ -7,7 +7,7 @@ A directory without log is ambiguous: it may be new, or a mount point without it
 from typing import NamedTuple
 
 from neumann.backup.archive.ownership import may_add
-from neumann.format.claim import Claim
+from neumann.format.claim import RepositoryClaim
 from neumann.format.history import History
 
 
@@ -34,7 +34,7 @@ class Marks(NamedTuple):
     may_be_unused: bool
     has_had_log: bool
     has_backups: bool
-    claim: Claim | None
+    claim: RepositoryClaim | None
 
     @property
     def is_blank(self) -> bool:

@@ -25,7 +25,7 @@ from neumann.env.interfaces import Files
 from neumann.errors import Corrupt
 from neumann.format import claim as claim_format
 from neumann.format import names
-from neumann.format.claim import Claim
+from neumann.format.claim import RepositoryClaim
 from neumann.format.history import History
 from neumann.format.segment import SEGMENT_HEADER_BYTES
 from neumann.format.system_files import has_content
@@ -38,7 +38,7 @@ _TRACES_OF_BACKUPS = (names.SNAPSHOTS, names.TABLES, "records/backup")
 """The folders that show a backup. One that an operator takes or copies does not create `used`."""
 
 
-def read(backend: Backend) -> Claim | None:
+def read(backend: Backend) -> RepositoryClaim | None:
     """Return the claim of a repository, or None if it has none."""
     try:
         stored = backend.read(_OWNER)
@@ -48,13 +48,13 @@ def read(backend: Backend) -> Claim | None:
         raise
 
 
-def acquire(backend: Backend, history: History, *, is_new: bool) -> Claim:
+def acquire(backend: Backend, history: History, *, is_new: bool) -> RepositoryClaim:
     """Try to claim a repository, and return the claim that won, which may be another cluster's.
 
     `is_new` says that the timeline of `history` has never uploaded anything there.
     """
     began_empty = len(history.records) == 1 and history.base.index == 0
-    own = Claim(_first_timeline(history), is_first_start=is_new and began_empty)
+    own = RepositoryClaim(_first_timeline(history), is_first_start=is_new and began_empty)
 
     try:
         backend.create(_OWNER, claim_format.encode(own))
@@ -77,7 +77,9 @@ def record_use(backend: Backend, history: History) -> None:
             backend.create(_USED, b"This repository has had log.\n")
     if names.CLAIM_OWNER not in listed:
         with contextlib.suppress(FileExistsError):
-            backend.create(_OWNER, claim_format.encode(Claim(_first_timeline(history), is_first_start=False)))
+            backend.create(
+                _OWNER, claim_format.encode(RepositoryClaim(_first_timeline(history), is_first_start=False))
+            )
 
 
 def is_complete(backend: Backend) -> bool:

@@ -27,7 +27,7 @@ from neumann.format.naming import exact_selector
 from neumann.format.times import time_text
 from neumann.offline.changes.field_groups import VALUES_LISTED
 from neumann.offline.changes.history import history as read_changes
-from neumann.offline.changes.selection import Selection
+from neumann.offline.changes.selection import RowSelection
 from neumann.offline.changes.summary import GROUPS_LISTED, summarize
 from neumann.offline.changes.writer_list import LINES_LISTED, list_writers, run_json
 
@@ -88,7 +88,7 @@ def history(
     window = Window(**window_fields, field=fields[0] if fields else None)
     if key is not None or key_json is not None:
         key = key_of(key, key_json)
-    selection = Selection(None if table is None else [table], key=key)
+    selection = RowSelection(None if table is None else [table], key=key)
 
     if table is None and not window.writers:
         _print_writers(call, window, limit or LINES_LISTED)
@@ -105,7 +105,7 @@ def _print_writers(call: Call, window: Window, limit: int) -> None:
             remedy="add a table or --writer",
         )
 
-    listing = window.read(call, Selection(None), list_writers)
+    listing = window.read(call, RowSelection(None), list_writers)
     _warn(listing.warnings)
     if call.as_json:
         for writer, attempts in listing.runs.items():
@@ -114,7 +114,7 @@ def _print_writers(call: Call, window: Window, limit: int) -> None:
         output.write(list_text(listing, limit))
 
 
-def _print_summary(call: Call, window: Window, selection: Selection, limit: int | None) -> None:
+def _print_summary(call: Call, window: Window, selection: RowSelection, limit: int | None) -> None:
     summary = window.read(call, selection, partial(summarize, limit=limit))
     _warn(summary.warnings)
 
@@ -124,7 +124,7 @@ def _print_summary(call: Call, window: Window, selection: Selection, limit: int 
     output.write(summary_text(summary, names_timeline=names_timeline, has_both_bounds=has_both_bounds))
 
 
-def _print_changes(call: Call, window: Window, selection: Selection) -> None:
+def _print_changes(call: Call, window: Window, selection: RowSelection) -> None:
     with window.read(call, selection, read_changes) as changes:
         _warn(changes.warnings)
         if call.as_json:

@@ -20,7 +20,7 @@ from neumann.cli.termination import exit_with_error_on_sigterm
 from neumann.env.files import naming_full_disk
 from neumann.format.counts import row_count
 from neumann.offline.tools.export_rows import export_rows
-from neumann.offline.tools.export_sources import Source
+from neumann.offline.tools.export_sources import ExportSource
 from neumann.offline.tools.streams import private_output
 from neumann.progress import no_progress
 
@@ -127,7 +127,7 @@ def _for_terminal(line: str) -> str:
 
 def _open_source(
     call: Call, *, data_dir: str | None, snapshot: str | None, archive: ArchiveOptions, target: TargetOptions
-) -> Source:
+) -> ExportSource:
     """Return the running node, unless the options name files or a point in the archive."""
     # `node_dir` is set if --data-dir holds the socket of a shared store, whose node then reads the rows.
     reads_directory = data_dir is not None and not call.node_dir

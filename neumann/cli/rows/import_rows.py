@@ -18,7 +18,7 @@ from neumann.cli.rows.node_rows import NodeRows
 from neumann.errors import BadInput, NeumannError
 from neumann.format import limits
 from neumann.format.counts import row_count
-from neumann.offline.tools.import_records import Notice, Reading
+from neumann.offline.tools.import_records import FileOptions, Notice
 from neumann.offline.tools.import_rows import Counts, Import
 from neumann.progress import no_progress
 
@@ -82,7 +82,7 @@ def import_(
         try:
             with output.progress("reading", quiet=call.quiet, in_bytes=True) as advance:
                 importer.read(
-                    file, Reading(key=key[0] if key else "", **reading_options), advance or no_progress
+                    file, FileOptions(key=key[0] if key else "", **reading_options), advance or no_progress
                 )
             with output.progress("writing", quiet=call.quiet) as advance:
                 counts = importer.write(advance or no_progress)

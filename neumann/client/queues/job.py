@@ -37,7 +37,7 @@ class Job[V = Any]:
     error: str
 
     def __post_init__(self) -> None:
-        self.claim: Claim | None = None  # This is internal. As a field, `asdict` would try to copy it.
+        self.claim: JobClaim | None = None  # This is internal. As a field, `asdict` would try to copy it.
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"claim": None}
@@ -49,7 +49,7 @@ class Job[V = Any]:
 
 
 @dataclass(eq=False)
-class Claim:
+class JobClaim:
     """The rows by which one delivery holds its job.
 
     The store's event loop and the application's threads share the two flags. Neither flag returns to False,

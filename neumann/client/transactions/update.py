@@ -6,8 +6,8 @@ from types import EllipsisType
 from typing import Any
 
 from neumann.client.arguments import call_plain
-from neumann.client.transactions.attempt import Attempt
-from neumann.client.transactions.own_writes import Write
+from neumann.client.transactions.attempt import TransactionAttempt
+from neumann.client.transactions.own_writes import BufferedWrite
 from neumann.client.writes import BaseUpdate
 from neumann.format.command import EXPIRY_TABLE
 
@@ -20,7 +20,7 @@ class BufferedUpdate(BaseUpdate):
 
     def __init__(
         self,
-        attempt: Attempt,
+        attempt: TransactionAttempt,
         table: str,
         key: str,
         keep_expiry: bool | None,
@@ -55,5 +55,5 @@ class BufferedUpdate(BaseUpdate):
         own_write = attempt.writes.get((self.table, self.key))
         expiry = own_write.expiry if own_write and row and self._record_key else self._expiry()
         self._check_expiry_allowed(expiry)
-        attempt.write(self.table, self.key, Write(self._pack(value), expiry))
+        attempt.write(self.table, self.key, BufferedWrite(self._pack(value), expiry))
         return value

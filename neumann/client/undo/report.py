@@ -1,8 +1,8 @@
 """Collects what a revert does, and what it leaves undone.
 
-`Revert` (revert.py) passes each change of its input to `Report.select`. It then checks the selected changes
-against the current rows, and passes each decision to `Report.add`. The command prints the report, and
-`Store.revert` logs its warnings, which report_warnings.py puts into words.
+`Revert` (revert.py) passes each change of its input to `RevertFindings.select`. It then checks the selected
+changes against the current rows, and passes each decision to `RevertFindings.add`. The command prints the
+report, and `Store.revert` logs its warnings, which report_warnings.py puts into words.
 """
 
 import heapq
@@ -16,7 +16,7 @@ from neumann.client.undo.decision import WRITES, Action, Decision, field_conflic
 from neumann.client.undo.fields import changed_fields, differences, is_same, value_at
 from neumann.client.undo.revert_batch import Step
 from neumann.client.undo.revert_rules import Rules, altered_fields
-from neumann.client.undo.source import JobCounts, Kept, Source, SplitTransactions
+from neumann.client.undo.source import ChangeSource, JobCounts, Kept, SplitTransactions
 from neumann.client.undo.spool import SpooledList
 from neumann.client.undo.updates import Updates
 from neumann.format.command import unpack_value
@@ -35,7 +35,7 @@ _FIELDS_COUNTED = 1000
 """How many fields of a table are counted by name. Map keys can be data, so there may be any number."""
 
 
-class Report:
+class RevertFindings:
     """The findings of one revert. Only the thread that runs the revert changes them.
 
     Below, `fields` is the option that limits a revert to some top-level fields.
@@ -63,7 +63,7 @@ class Report:
         self.rules = rules
 
         # Findings about the input.
-        self.source: Source | None = None
+        self.source: ChangeSource | None = None
         self.selected = 0
         self.left_alone: Counter[str] = Counter()
         self.unaltered_fields = set(rules.fields)

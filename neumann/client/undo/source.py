@@ -1,6 +1,6 @@
 """Declares what a revert can learn from a diff or a history, beyond the changes themselves.
 
-offline/changes/ implements `Source` from the log, and the revert's warnings use it. A list or a file of
+offline/changes/ implements `ChangeSource` from the log, and the revert's warnings use it. A list or a file of
 changes has lost these facts.
 """
 
@@ -57,7 +57,7 @@ class Kept(NamedTuple):
         return len(self.key)
 
 
-class Source(Protocol):
+class ChangeSource(Protocol):
     """The internal side of a `RowChanges`, which keeps `Change` out of the public API."""
 
     cluster_id: str
@@ -86,9 +86,9 @@ class Source(Protocol):
 class _HasSource(Protocol):
     """`RowChanges`, which belongs to a higher layer."""
 
-    _revert_source: Source
+    _revert_source: ChangeSource
 
 
-def source_of(changes: object) -> Source | None:
+def source_of(changes: object) -> ChangeSource | None:
     """Return the source of a diff or a history, and None for any other iterable of changes."""
     return changes._revert_source if isinstance(changes, _HasSource) else None  # noqa: SLF001

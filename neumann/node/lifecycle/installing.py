@@ -11,7 +11,7 @@ from neumann.env.loggers import get_logger
 from neumann.errors import FormatTooNew, NeumannError, Unavailable
 from neumann.format.message import SnapshotOffer
 from neumann.node.lifecycle.host import Host
-from neumann.node.lifecycle.starter import Attempt, Starter
+from neumann.node.lifecycle.starter import AfterAttempt, Starter
 from neumann.node.replica.replica import Replica
 from neumann.storage.snapshot import install
 
@@ -79,7 +79,7 @@ class Installer:
             log.info("installed snapshot %s of %s", fetched.manifest.snapshot_id, leader)
 
         attempt = await self._starter.open_replica()
-        if attempt is Attempt.RETRY:
+        if attempt is AfterAttempt.RETRY:
             self._starter.start_probing()
 
     async def _fetch(self, replica: Replica, leader: str, offer: SnapshotOffer) -> install.FetchedSnapshot:

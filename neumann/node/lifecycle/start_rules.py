@@ -8,13 +8,13 @@ from typing import Protocol
 
 from neumann.backup.archive.conflict import Conflict
 from neumann.backup.directory_verdict import DirectoryVerdict
-from neumann.storage.wal.classify import Verdict
+from neumann.storage.wal.classify import LogVerdict
 
 
 class Facts(Protocol):
     """What a comparison finds. Each fact may cost requests, so `decide` asks only for those that it needs."""
 
-    def overtaken_log(self) -> Verdict | None:
+    def overtaken_log(self) -> LogVerdict | None:
         """Return the state of the directory's log, if the archive has entries after its end."""
 
     def is_reader_with_writes(self) -> bool:
@@ -47,9 +47,9 @@ def decide(
         # A directory that must not be replaced may still lack writes of its own timeline.
         case DirectoryVerdict.KEPT:
             log = facts.overtaken_log()  # If it is corrupt, the starting node reports that.
-            if log is Verdict.TORN:
+            if log is LogVerdict.TORN:
                 return Refusal.OUTDATED_WITH_WRITES
-            if log is Verdict.INTACT:
+            if log is LogVerdict.INTACT:
                 return Refusal.DIVERGED
             return Refusal.LOST_SUCCESSOR if facts.has_lost_successor() else found
 

@@ -1,4 +1,4 @@
-"""Keeps the note that lets a prompt restart continue a run, for `Writer` (one_writer.py).
+"""Keeps the note that lets a prompt restart continue a run, for `WriterGuard` (one_writer.py).
 
 lifecycle/holder_note.py explains the note, and reads and writes its file.
 """

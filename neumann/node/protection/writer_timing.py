@@ -1,4 +1,4 @@
-"""The times that a `Writer` (one_writer.py) keeps, and what they mean for it. No I/O.
+"""The times that a `WriterGuard` (one_writer.py) keeps, and what they mean for it. No I/O.
 
 All times are in seconds, on a clock that keeps running while the machine sleeps.
 """

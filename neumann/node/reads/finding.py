@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from neumann.errors import BadInput, TooLarge, Unavailable
 from neumann.format import extensions, mistakes
 from neumann.format.command import row_key
-from neumann.format.find import END, Query, key_at, parse_query
+from neumann.format.find import END, FindQuery, key_at, parse_query
 from neumann.format.mistakes import Suspicion, parse_suspicions
 from neumann.format.one_of import NO_PREFIXES, Prefixes, parse_prefixes
 from neumann.node.reads.pinned import Pinned
@@ -101,7 +101,7 @@ class Finding:
         raise BadInput("the params of find begin with a query and a limit, and those of count with a query")
 
     async def page(
-        self, query: Query, limit: int, freshness: Freshness, options: Options = _NO_OPTIONS
+        self, query: FindQuery, limit: int, freshness: Freshness, options: Options = _NO_OPTIONS
     ) -> tuple[Any, ...]:
         """Return `(rows, cursor)`, followed by the types if `options` requests them.
 
@@ -115,7 +115,7 @@ class Finding:
         replica, (positions, types), view = await self._select(query, select, freshness, options)
         return *await _read_page(replica, view, query.table, positions, limit), *types
 
-    async def count(self, query: Query, freshness: Freshness, options: Options = _NO_OPTIONS) -> int:
+    async def count(self, query: FindQuery, freshness: Freshness, options: Options = _NO_OPTIONS) -> int:
         if not query.fields:
             return await self._count_table(query.table, freshness.stale)
         _, count, _ = await self._select(
@@ -124,7 +124,7 @@ class Finding:
         return count
 
     async def page_of_view(
-        self, pinned: Pinned, query: Query, limit: int, wait_s: float, options: Options
+        self, pinned: Pinned, query: FindQuery, limit: int, wait_s: float, options: Options
     ) -> tuple[Any, ...] | None:
         """Return a `page` of an older view, or None if only a scan can serve it.
 
@@ -186,7 +186,7 @@ class Finding:
 
     async def _select[T](
         self,
-        query: Query,
+        query: FindQuery,
         select: Callable[[FieldIndex], T],
         freshness: Freshness,
         options: Options,
@@ -222,7 +222,7 @@ class Finding:
         return replica, result, view
 
     async def _scan(
-        self, query: Query, limit: int, stale: bool, view: View | None = None
+        self, query: FindQuery, limit: int, stale: bool, view: View | None = None
     ) -> tuple[list[Any], bytes]:
         """Return the rows and the cursor for a query without fields, whose positions are in key order."""
         try:
@@ -244,7 +244,7 @@ def _check_limit(limit: int) -> None:
 
 
 def _select_page(
-    query: Query, limit: int, options: Options, entries: FieldIndex
+    query: FindQuery, limit: int, options: Options, entries: FieldIndex
 ) -> tuple[list[bytes], list[bytes]]:
     """Return the positions of a page and of the next row, and a list of items to append to the reply.
 
@@ -254,7 +254,7 @@ def _select_page(
     return entries.select(query, limit + 1, options.one_of), types
 
 
-def _positions_in(view: View, query: Query, one_of: Prefixes, rows: Iterable[str]) -> list[bytes]:
+def _positions_in(view: View, query: FindQuery, one_of: Prefixes, rows: Iterable[str]) -> list[bytes]:
     """Return the positions of those rows that the query selects in this view."""
     prefix = row_key(query.table, "")
     positions = (
@@ -303,7 +303,7 @@ async def _read_current(replica: Replica, rows: Sequence[str]) -> list[Any]:
     return await replica.applier.indexes.read(read)
 
 
-def parse_options(query: Query, params: Sequence[Any]) -> Options:
+def parse_options(query: FindQuery, params: Sequence[Any]) -> Options:
     """Return the suspicions and the extensions that a client has sent, or raise BadInput."""
     suspicions, given = extensions.split(params, (extensions.ONE_OF, extensions.ORDER_TYPES))
     one_of = parse_prefixes(query, given[extensions.ONE_OF]) if extensions.ONE_OF in given else NO_PREFIXES
@@ -315,7 +315,7 @@ def parse_options(query: Query, params: Sequence[Any]) -> Options:
     return Options(parse_suspicions(query.fields, suspicions), one_of, types_after)
 
 
-def _parse_last_params(query: Query, params: Sequence[Any]) -> tuple[Freshness, Options]:
+def _parse_last_params(query: FindQuery, params: Sequence[Any]) -> tuple[Freshness, Options]:
     match params:
         case (bool() as stale, None | int() as since, int() | float() as wait_s, *rest) if wait_s >= 0:
             return Freshness(stale, since, wait_s), parse_options(query, rest)

@@ -32,7 +32,7 @@ _LEADS_CHECK_S = 0.5
 """How often the first waiter of a line checks that this node still leads."""
 
 
-class _Request(NamedTuple):
+class _TurnRequest(NamedTuple):
     """The parameters of `turn`. `place` is None in a waiter's first request, and `wait_s` when it leaves."""
 
     name: str
@@ -67,7 +67,7 @@ class LockTurns:
         return await self._leader_calls.run(serve, FORWARDED_TURN, list(params), timeout_s)
 
     async def _serve(
-        self, request: _Request, replica: Replica, *, needs_slot: bool
+        self, request: _TurnRequest, replica: Replica, *, needs_slot: bool
     ) -> tuple[bool, Place] | None:
         """Answer a request on the leader."""
         if not replica.leads:
@@ -96,7 +96,7 @@ class LockTurns:
         return is_turn, waiter.place
 
     async def _wait(
-        self, request: _Request, line: Line, waiter: Waiter, replica: Replica, *, needs_slot: bool
+        self, request: _TurnRequest, line: Line, waiter: Waiter, replica: Replica, *, needs_slot: bool
     ) -> bool:
         """Wait as long as the request allows, and return whether the waiter's turn has come."""
         if await self._call_if_next(request.name, line, waiter):
@@ -171,7 +171,7 @@ class LockTurns:
         return any(change.key == name for change in changes)
 
 
-def _parse(params: Sequence[Any]) -> _Request:
+def _parse(params: Sequence[Any]) -> _TurnRequest:
     match params:
         case (str() as name, *_) if len(name) > KEY_BYTES_MAX:
             raise key_too_large(len(name), KEY_BYTES_MAX)
@@ -182,7 +182,7 @@ def _parse(params: Sequence[Any]) -> _Request:
             None | int() | float() as wait_s,
             int() as lost_turns,
         ) if 0 <= (wait_s or 0) <= WAIT_S_MAX and lost_turns >= 0:
-            return _Request(name, ticket, place and (place[0], place[1]), wait_s, lost_turns)
+            return _TurnRequest(name, ticket, place and (place[0], place[1]), wait_s, lost_turns)
     raise BadInput(
         f"turn takes the name of a lock, a ticket, a place or nil, up to {WAIT_S_MAX:g} seconds or nil, "
         "and the number of lost turns"

@@ -78,7 +78,7 @@ class Offers:
 
         dispatcher = self._dispatcher(queue)
         now_s = asyncio.get_running_loop().time()
-        request = _Request(
+        request = _OfferRequest(
             ticket, begun_s=now_s, deadline_s=now_s + wait_s, offset_s=now_ns / NS_PER_S - now_s
         )
 
@@ -116,7 +116,7 @@ def _withdrawn() -> Unavailable:
 
 
 @dataclass(slots=True, eq=False)
-class _Request:
+class _OfferRequest:
     """A call of `offer`. Times are the event loop's, and the worker's clock is ahead of it by `offset_s`."""
 
     ticket: int
@@ -143,12 +143,12 @@ class _Dispatcher:
     """
 
     def __init__(self, queue: str, reads: LocalReads, scans: Scans) -> None:
-        self.requests: dict[int, _Request] = {}
+        self.requests: dict[int, _OfferRequest] = {}
         self._reads = reads
         self._changes = reads.replica().applier.changes
         self._head = QueueHead(queue, scans, self._changes, self._release)
         self._holds: dict[str, _Hold] = {}  # by row key
-        self._waiting: dict[_Request, asyncio.Future[str]] = {}  # those that need a key, oldest first
+        self._waiting: dict[_OfferRequest, asyncio.Future[str]] = {}  # those that need a key, oldest first
         self._loop = asyncio.get_running_loop()
         self._woken: asyncio.Future[None] = self._loop.create_future()
         self._task: asyncio.Task[None] | None = None
@@ -158,7 +158,7 @@ class _Dispatcher:
         return self._reads.replica().applier.changes is not self._changes
 
     @contextmanager
-    def serving(self, request: _Request) -> Iterator[None]:
+    def serving(self, request: _OfferRequest) -> Iterator[None]:
         """Register a request while the block runs. One that is sent again replaces its first copy."""
         self.withdraw(request.ticket)
         self.requests[request.ticket] = request
@@ -172,7 +172,7 @@ class _Dispatcher:
             if not request.is_withdrawn:
                 del self.requests[request.ticket]
 
-    def next_key(self, request: _Request) -> asyncio.Future[str]:
+    def next_key(self, request: _OfferRequest) -> asyncio.Future[str]:
         """Return a future for the key that is offered to this request, or for "" if there is none in time."""
         result: asyncio.Future[str] = self._loop.create_future()
         self._waiting[request] = result
@@ -241,12 +241,12 @@ class _Dispatcher:
                 next_s = min(next_s, deadline_s, due_s - request.offset_s)
         return max(next_s, now_s + _TICK_S)
 
-    def _answer(self, request: _Request, row_key: str) -> None:
+    def _answer(self, request: _OfferRequest, row_key: str) -> None:
         result = self._waiting.pop(request, None)
         if result is not None and not result.done():
             result.set_result(row_key)
 
-    def _fail(self, request: _Request, error: Exception) -> None:
+    def _fail(self, request: _OfferRequest, error: Exception) -> None:
         result = self._waiting.pop(request, None)
         if result is not None and not result.done():
             result.set_exception(error)

@@ -18,7 +18,7 @@ from functools import partial
 from neumann.env.files import read_file, write_unsynced
 from neumann.env.loggers import get_logger
 from neumann.errors import Corrupt, FormatTooNew
-from neumann.format.clock_readings import Reading, decode, encode
+from neumann.format.clock_readings import ClockReading, decode, encode
 from neumann.format.special import TIME_ERROR_MAX_NS
 from neumann.node.replica.ages import positions_to_keep
 from neumann.node.replica.context import Context
@@ -30,7 +30,7 @@ class ClockReadings:
     """One replica's readings, in ascending order of both index and time. Use it on the event loop."""
 
     def __init__(self, context: Context) -> None:
-        self._readings: list[Reading] = []
+        self._readings: list[ClockReading] = []
         self._io_thread = context.io_threads.io
         self._disk = context.env.disk
         self._path = context.paths.clock
@@ -39,11 +39,11 @@ class ClockReadings:
     def __bool__(self) -> bool:
         return bool(self._readings)
 
-    def take(self, reading: Reading, done: Callable[[], None]) -> None:
+    def take(self, reading: ClockReading, done: Callable[[], None]) -> None:
         """Load the readings of earlier starts, save them with this one, and then call `done`."""
         self._readings = [reading]
 
-        def ended(readings: list[Reading], error: BaseException | None) -> None:
+        def ended(readings: list[ClockReading], error: BaseException | None) -> None:
             if error is None:
                 self._readings = readings
             else:
@@ -59,7 +59,7 @@ class ClockReadings:
 
     # --- in the I/O thread -----------------------------------------------------------------------
 
-    def _add_to_file(self, new: Reading) -> list[Reading]:
+    def _add_to_file(self, new: ClockReading) -> list[ClockReading]:
         """Add a reading to the file, and return all that remain."""
         # A reading with a later time than the new one was itself taken while the clock was ahead.
         readings = [
@@ -79,7 +79,7 @@ class ClockReadings:
             log.warning("%s can't be updated, so rows may expire late: %s", self._path, error)
         return readings
 
-    def _load(self) -> list[Reading]:
+    def _load(self) -> list[ClockReading]:
         """Return the saved readings, if they are of this timeline."""
         try:
             timeline, readings = decode(read_file(self._disk, self._path), self._path)

@@ -14,10 +14,10 @@ from neumann.offline.changes.adjacent import Wanted
 from neumann.offline.changes.filters import Filter
 from neumann.offline.changes.jobs import jobs_in
 from neumann.offline.changes.names import Names
-from neumann.offline.changes.selection import Selection
+from neumann.offline.changes.selection import RowSelection
 from neumann.offline.changes.states import read_state
 from neumann.offline.changes.trace import AppliedEntry
-from neumann.offline.changes.writes import RowName, Write, written_rows
+from neumann.offline.changes.writes import RowName, WriteKind, written_rows
 
 Consumer = Callable[[list[Change], list[str]], None]
 """Receives the selected changes of one entry, and the table of each other row that the entry wrote.
@@ -43,7 +43,7 @@ class ChangeBuilder:
 
     def __init__(
         self,
-        selection: Selection,
+        selection: RowSelection,
         change_filter: Filter,
         consume: Consumer,
         consume_jobs: JobConsumer | None,
@@ -79,7 +79,7 @@ class ChangeBuilder:
 
         # An expiry by the leader has no writer, so a query for writers never selects it.
         writer = None
-        if entry.session or Write.EXPIRE not in written.values():
+        if entry.session or WriteKind.EXPIRE not in written.values():
             writer = str(self._names.writer_of(entry.session, entry.history.timeline))
         elif self._filter.writers:
             return []
@@ -90,14 +90,14 @@ class ChangeBuilder:
             table, key = row
             write = written.pop(row)
             before = read_state(lookup_before, entry.history, table, key, may_expire)
-            if write is Write.PUT_EXPIRY:
+            if write is WriteKind.PUT_EXPIRY:
                 after = read_state(entry.after, entry.history, table, key)
-            elif write is Write.PUT:
+            elif write is WriteKind.PUT:
                 after = RowState(*entry.written[row_key(table, key)])
             else:
                 after = RowState()
             if states_differ(before, after):
-                kind = "expired" if write is Write.EXPIRE else kind_between(before, after)
+                kind = "expired" if write is WriteKind.EXPIRE else kind_between(before, after)
                 changes.append(Change(table, key, before, after, kind, 1, entry.index, entry.time_ns, writer))
 
         # Only the unselected rows are left in `written`.

@@ -16,7 +16,7 @@ from neumann.format import command
 from neumann.format.command import CHECK, EXPIRY_TABLE, Command, split_row_key
 from neumann.format.frame import HEADER_BYTES, Kind
 from neumann.offline.changes.jobs import is_waiting_job
-from neumann.offline.changes.selection import Selection
+from neumann.offline.changes.selection import RowSelection
 from neumann.storage.machine.apply import Step, has_conditions, steps_of
 
 DEPENDENCIES_MAX = 20_000
@@ -24,7 +24,7 @@ DEPENDENCIES_MAX = 20_000
 
 
 def needed_entries(
-    catalog: Catalog, parts: Sequence[LogPart], start_index: int, selection: Selection
+    catalog: Catalog, parts: Sequence[LogPart], start_index: int, selection: RowSelection
 ) -> set[int] | None:
     """Return the indexes of the entries whose conditions decide the selected changes after `start_index`.
 
@@ -59,7 +59,7 @@ def needed_entries(
     return needed_indexes
 
 
-def _is_plain_write_elsewhere(entry: object, selection: Selection) -> bool:
+def _is_plain_write_elsewhere(entry: object, selection: RowSelection) -> bool:
     """Return whether the entry writes a single unselected row, without a condition.
 
     HOT PATH. Most entries do, and splitting them into steps would cost several times as much as their replay.
@@ -70,7 +70,7 @@ def _is_plain_write_elsewhere(entry: object, selection: Selection) -> bool:
     return False
 
 
-def _observed_rows(entry: Command, writes: list[Step], selection: Selection) -> list[str]:
+def _observed_rows(entry: Command, writes: list[Step], selection: RowSelection) -> list[str]:
     """Return the `_row_id` of each row that is read to describe this entry's changes.
 
     There are none unless the entry may change a selected row.

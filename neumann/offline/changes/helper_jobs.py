@@ -32,9 +32,9 @@ from neumann.offline.changes.documents import (
 )
 from neumann.offline.changes.filters import Filter
 from neumann.offline.changes.groups import Group, Omitted
-from neumann.offline.changes.log_window import Query
+from neumann.offline.changes.log_window import HistoryQuery
 from neumann.offline.changes.samples import json_text, sample_json, shortened
-from neumann.offline.changes.selection import Selection
+from neumann.offline.changes.selection import RowSelection
 from neumann.offline.changes.steps import NO_STEPS, timed_steps
 from neumann.offline.changes.summary import Bucket, Summary, revert_options, summarize, writer_options
 from neumann.offline.changes.writer_list import WriterList, folded, list_writers, run_json
@@ -64,10 +64,10 @@ def summarize_changes(disk: Disk, params: SummarizeChangesRequest) -> SummarizeC
     return {"summary": f"{json.dumps(document)}\n".encode()}
 
 
-def _parse_query(params: SummarizeChangesRequest, now_ns: int) -> Query:
+def _parse_query(params: SummarizeChangesRequest, now_ns: int) -> HistoryQuery:
     """Convert a request to a query. An empty parameter counts as not given."""
-    return Query(
-        Selection([params["table"]] if params["table"] else None),
+    return HistoryQuery(
+        RowSelection([params["table"]] if params["table"] else None),
         Filter(writer=params.get("writer") or None, field=params.get("field") or None),
         since=parse_bound(params["since"], now_ns) if params["since"] else None,
         until=parse_bound(params["until"] or "latest", now_ns),
@@ -76,7 +76,9 @@ def _parse_query(params: SummarizeChangesRequest, now_ns: int) -> Query:
     )
 
 
-def _read_or_empty[Result: (Summary, WriterList)](read: Callable[[Query], Result], query: Query) -> Result:
+def _read_or_empty[Result: (Summary, WriterList)](
+    read: Callable[[HistoryQuery], Result], query: HistoryQuery
+) -> Result:
     """Return `read(query)`, or an empty result with a note if the query starts after the end of the log."""
     try:
         return read(query)

@@ -16,15 +16,15 @@ from neumann.errors import ArchiveGap, BadInput
 from neumann.format.history import HistoryRecord
 from neumann.offline.changes.bounds import Planner, bound_of, leads_to
 from neumann.offline.changes.filters import Filter
-from neumann.offline.changes.selection import Selection
-from neumann.offline.changes.spans import Span, index_after_gaps, index_before_gaps
+from neumann.offline.changes.selection import RowSelection
+from neumann.offline.changes.spans import ReplaySpan, index_after_gaps, index_before_gaps
 from neumann.progress import Progress
 
 
-class Query(NamedTuple):
+class HistoryQuery(NamedTuple):
     """The arguments of `Repository.history`."""
 
-    selection: Selection
+    selection: RowSelection
     filter: Filter
     since: BoundLike | None = None
     until: BoundLike = "latest"
@@ -56,7 +56,7 @@ class LogWindow(NamedTuple):
     restore: HistoryRecord | None
     first: Plan
     last: Plan
-    span: Span | None
+    span: ReplaySpan | None
     notes: list[str]
     index_before_gap: int | None = None
 
@@ -71,7 +71,7 @@ class LogWindow(NamedTuple):
         ]
 
 
-def find_window(planner: Planner, query: Query, progress: Progress | None) -> LogWindow:
+def find_window(planner: Planner, query: HistoryQuery, progress: Progress | None) -> LogWindow:
     """Plan the bounds of a query, and check the log between them."""
     is_one_row = query.selection.key is not None and not query.filter.writers
     last = planner.plan(query.until)
@@ -95,7 +95,7 @@ def find_window(planner: Planner, query: Query, progress: Progress | None) -> Lo
     if progress is not None:
         _scan_segments(first, last, progress)
     try:
-        return LogWindow(start, restore, first, last, Span.between(first, last), notes)
+        return LogWindow(start, restore, first, last, ReplaySpan.between(first, last), notes)
     except ArchiveGap as gap:
         # A forced recovery leaves a gap, which must not hide the rest of the day. But a start that the caller
         # chose is never moved: a revert would miss changes.
@@ -115,7 +115,7 @@ def find_window(planner: Planner, query: Query, progress: Progress | None) -> Lo
             restore=None,
             first=first,
             last=last,
-            span=Span.between(first, last),
+            span=ReplaySpan.between(first, last),
             notes=notes,
             index_before_gap=reached,
         )
@@ -124,7 +124,7 @@ def find_window(planner: Planner, query: Query, progress: Progress | None) -> Lo
 def _scan_segments(first: Plan, last: Plan, progress: Progress) -> None:
     """Download and check the segments between two states, and report the progress.
 
-    This is the slow part of creating a `Span`. The catalog keeps the downloads and the results for it.
+    This is the slow part of creating a `ReplaySpan`. The catalog keeps the downloads and the results for it.
     """
     catalog = last.catalog
     start, end = first.path.cut, last.path.cut

@@ -1,8 +1,8 @@
 """Finds out which program wrote a log entry.
 
 An entry carries only the id of its client session, which is the index at which the session was opened. Just
-after that, a client may log a naming entry (format/naming.py), which ties the session to a `Writer`: one run
-of a program. That entry can be older than the window of the log that a history reads.
+after that, a client may log a naming entry (format/naming.py), which ties the session to a `ProgramRun`: one
+run of a program. That entry can be older than the window of the log that a history reads.
 """
 
 from collections.abc import Container, Iterator
@@ -16,7 +16,7 @@ from neumann.errors import ColdObject, Corrupt
 from neumann.format.command import decode_body, session_in
 from neumann.format.frame import HEADER_BYTES, Kind
 from neumann.format.ids import Timeline
-from neumann.format.naming import UNNAMED, Writer, read_naming
+from neumann.format.naming import UNNAMED, ProgramRun, read_naming
 
 
 def commands_in(catalog: Catalog, part: LogPart) -> Iterator[tuple[int, int, Any]]:
@@ -39,14 +39,14 @@ class Names:
     def __init__(self, catalog: Catalog) -> None:
         self.unreadable: set[int] = set()
         self._catalog = catalog
-        self._writers = {0: Writer(UNNAMED, 0)}
+        self._writers = {0: ProgramRun(UNNAMED, 0)}
         self._sessions_by_segment: dict[str, set[int]] = {}
 
-    def add(self, session: int, writer: Writer) -> None:
+    def add(self, session: int, writer: ProgramRun) -> None:
         """Record the writer of a session, unless it already has one."""
         self._writers.setdefault(session, writer)
 
-    def writer_of(self, session: int, timeline: Timeline) -> Writer:
+    def writer_of(self, session: int, timeline: Timeline) -> ProgramRun:
         """Return the writer of a session that was used on this timeline."""
         if session not in self._writers:
             try:
@@ -55,10 +55,10 @@ class Names:
                 is_certain = False
             if not is_certain:
                 self.unreadable.add(session)
-            self.add(session, Writer(UNNAMED, session))
+            self.add(session, ProgramRun(UNNAMED, session))
         return self._writers[session]
 
-    def sessions_of(self, writers: Container[Writer]) -> set[int]:
+    def sessions_of(self, writers: Container[ProgramRun]) -> set[int]:
         """Return the sessions of these writers, among those that were looked up or added."""
         return {session for session, writer in self._writers.items() if writer in writers}
 

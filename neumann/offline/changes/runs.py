@@ -1,7 +1,7 @@
 """Counts what each run tried to write in a window of the log.
 
-A run is one execution of a client program, identified by a `Writer`. It may have used several sessions, so
-writes are first counted by session, and then added up by the sessions' names (names.py).
+A run is one execution of a client program, identified by a `ProgramRun`. It may have used several sessions,
+so writes are first counted by session, and then added up by the sessions' names (names.py).
 
 This reads only the log and evaluates no condition, which makes it many times as fast as a replay. So a write
 counts even if its condition failed, and a resent write counts twice.
@@ -25,7 +25,7 @@ from neumann.format.command import (
     read_expiry_record,
 )
 from neumann.format.ids import Timeline
-from neumann.format.naming import UNNAMED, Writer, read_naming
+from neumann.format.naming import UNNAMED, ProgramRun, read_naming
 from neumann.offline.changes.jobs import is_waiting_job
 from neumann.offline.changes.log_window import LogWindow
 from neumann.offline.changes.names import Names, commands_in
@@ -62,7 +62,7 @@ class Attempts:
         )
 
 
-Runs = dict[Writer, Attempts]
+Runs = dict[ProgramRun, Attempts]
 
 
 def count_runs(
@@ -76,7 +76,7 @@ def count_runs(
         if session >= window.first.path.cut.index:
             # A session's id is the index that opened it, so this one began in the window. If it has a name,
             # that was just read, and `add` keeps it. Otherwise this saves a search.
-            names.add(session, Writer(UNNAMED, session))
+            names.add(session, ProgramRun(UNNAMED, session))
         writer = names.writer_of(session, timeline)
         runs[writer] = runs[writer] + attempts if writer in runs else attempts
     return runs

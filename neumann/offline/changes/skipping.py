@@ -15,7 +15,7 @@ from neumann.backup.restore.plan import Plan
 from neumann.env.loggers import get_logger
 from neumann.errors import ColdObject, Corrupt
 from neumann.format.command import row_key
-from neumann.offline.changes.spans import Span, position_of
+from neumann.offline.changes.spans import ReplaySpan, position_of
 from neumann.offline.changes.states import record_address
 from neumann.offline.in_place import InPlaceReader
 from neumann.storage.store.view import View
@@ -39,7 +39,7 @@ class _Revisions(NamedTuple):
 
 def spans_of_row(
     reader: InPlaceReader, backups: Sequence[Snapshot], first: Plan, last: Plan, table: str, key: str
-) -> list[Span]:
+) -> list[ReplaySpan]:
     """Return the log from `first` to `last`, except where `backups` show that the row did not change."""
     base = first.path.snapshot
     start_index = first.path.cut.index
@@ -54,10 +54,10 @@ def spans_of_row(
     spans = []
     for earlier, later in reversed(list(_unchanged_intervals(reader, between, table, key))):
         if start_index < earlier.manifest.point.index:
-            spans.append(Span(last, base, start_index, earlier.position))
+            spans.append(ReplaySpan(last, base, start_index, earlier.position))
         base = later
         start_index = max(start_index, later.manifest.point.index)
-    return [*spans, Span(last, base, start_index, end)]
+    return [*spans, ReplaySpan(last, base, start_index, end)]
 
 
 def _unchanged_intervals(

@@ -18,14 +18,14 @@ from neumann.env.scratch import scratch_directory
 from neumann.errors import ArchiveGap
 from neumann.offline.changes.bounds import remedy_without_log
 from neumann.offline.changes.dependencies import needed_entries
-from neumann.offline.changes.selection import Selection
+from neumann.offline.changes.selection import RowSelection
 from neumann.offline.changes.trace import Observer, TracedReplay
 from neumann.offline.in_place import BackupRows, InPlaceReader
 from neumann.progress import Progress
 from neumann.storage.store.view import View
 
 
-class Span:
+class ReplaySpan:
     """The log after `start_index` up to `end`, on the lineage of the plan `last`.
 
     Its replay begins at the snapshot `base`, which is not after `start_index`. The constructor raises
@@ -65,7 +65,7 @@ class Span:
         return cls(last, first.path.snapshot, first.path.cut.index, position_of(last))
 
     def replay(
-        self, reader: InPlaceReader, observer: Observer, progress: Progress, selection: Selection | None
+        self, reader: InPlaceReader, observer: Observer, progress: Progress, selection: RowSelection | None
     ) -> tuple[View, View]:
         """Replay the span, and return views of the rows at both ends, which read from the repository.
 
@@ -123,10 +123,10 @@ def index_after_gaps(backups: Sequence[Snapshot], first: Plan, last: Plan) -> in
 
 def replay_spans(
     reader: InPlaceReader,
-    spans: Sequence[Span],
+    spans: Sequence[ReplaySpan],
     observer: Observer,
     progress: Progress | None,
-    selection: Selection | None,
+    selection: RowSelection | None,
 ) -> Iterator[tuple[View, View]]:
     """Replay the spans lazily, and yield the rows at both ends of each. `progress` counts all their entries.
 

@@ -14,12 +14,12 @@ from typing import NamedTuple
 from neumann.backup.archive.bound import Bound
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.env.interfaces import Env
-from neumann.format.naming import UNNAMED, Writer, exact_selector
+from neumann.format.naming import UNNAMED, ProgramRun, exact_selector
 from neumann.format.times import time_text
 from neumann.offline.changes.bounds import Planner, bound_of
 from neumann.offline.changes.documents import RunJson
 from neumann.offline.changes.earlier import EarlierLog
-from neumann.offline.changes.log_window import Query, find_window
+from neumann.offline.changes.log_window import HistoryQuery, find_window
 from neumann.offline.changes.names import Names
 from neumann.offline.changes.run_selection import warn_of_earlier_runs, warn_of_unreadable_names
 from neumann.offline.changes.runs import Attempts, Runs, count_runs
@@ -41,7 +41,7 @@ class TableCounts(NamedTuple):
 class ListItem(NamedTuple):
     """An item of the list: one run, or several that are folded together."""
 
-    writers: list[Writer]
+    writers: list[ProgramRun]
     attempts: Attempts
     lines: list[TableCounts]
 
@@ -73,7 +73,9 @@ class WriterList(NamedTuple):
     runs: Runs
 
 
-def list_writers(env: Env, files: RepositoryFiles, query: Query, steps: Steps = NO_STEPS) -> WriterList:
+def list_writers(
+    env: Env, files: RepositoryFiles, query: HistoryQuery, steps: Steps = NO_STEPS
+) -> WriterList:
     """Count the attempted writes of each run between the bounds of a query."""
     with Planner(env, files, query.timeline, query.running) as planner:
         window = find_window(planner, query, steps.checking)
@@ -104,11 +106,11 @@ def folded(runs: Runs, limit: int = LINES_LISTED) -> list[ListItem]:
     return sorted(items, key=lambda item: item.attempts.since, reverse=True)
 
 
-def _fold_runs(runs: Runs, limit: int) -> list[tuple[list[Writer], Attempts]]:
+def _fold_runs(runs: Runs, limit: int) -> list[tuple[list[ProgramRun], Attempts]]:
     """Return the runs of each item in the list, with the sum of their attempts."""
     # A family is a set of runs that may be folded: those of a program, or unnamed ones that behaved alike.
-    programs: defaultdict[str, list[Writer]] = defaultdict(list)
-    unnamed: defaultdict[object, list[Writer]] = defaultdict(list)
+    programs: defaultdict[str, list[ProgramRun]] = defaultdict(list)
+    unnamed: defaultdict[object, list[ProgramRun]] = defaultdict(list)
     for writer, attempts in runs.items():
         if writer.name == UNNAMED and writer.run:
             unnamed[_behavior(attempts)].append(writer)
@@ -117,7 +119,7 @@ def _fold_runs(runs: Runs, limit: int) -> list[tuple[list[Writer], Attempts]]:
 
     # Fold the largest families first while the list is too long, and any family with too many runs.
     lines = sum(len(attempts.tables) for attempts in runs.values())
-    groups: list[tuple[list[Writer], Attempts]] = []
+    groups: list[tuple[list[ProgramRun], Attempts]] = []
     for families, runs_max in ((programs.values(), limit // _LINES_PER_RUN), (unnamed.values(), limit)):
         for family in sorted(families, key=len, reverse=True):
             if lines > limit or len(family) > runs_max:

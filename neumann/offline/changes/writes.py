@@ -15,7 +15,7 @@ RowName = tuple[str, str]
 """A table and a key."""
 
 
-class Write(Enum):
+class WriteKind(Enum):
     """What an entry does to a row."""
 
     PUT = "put"
@@ -27,23 +27,23 @@ class Write(Enum):
     """It deletes the row together with its expiry record, which only the leader does."""
 
 
-def written_rows(entry: AppliedEntry) -> dict[RowName, Write]:
+def written_rows(entry: AppliedEntry) -> dict[RowName, WriteKind]:
     """Return each row of a user's table whose value or expiry the entry writes."""
     rows = {}
     expiry_writes = []
     for address, (packed, _, _) in entry.written.items():
         row = split_row_key(address)
         if not is_internal_table(row[0]):
-            rows[row] = Write.DELETE if packed is None else Write.PUT
+            rows[row] = WriteKind.DELETE if packed is None else WriteKind.PUT
         elif row[0] == EXPIRY_TABLE and (owner := _owner_of_record(entry, address, packed)):
             expiry_writes.append((owner, packed is None))
 
     # A write of an expiry record changes what the entry means for the record's row.
     for row, is_removed in expiry_writes:
-        if rows.get(row) is Write.DELETE:
-            rows[row] = Write.EXPIRE if is_removed else Write.DELETE
+        if rows.get(row) is WriteKind.DELETE:
+            rows[row] = WriteKind.EXPIRE if is_removed else WriteKind.DELETE
         elif not is_internal_table(row[0]):
-            rows[row] = Write.PUT_EXPIRY
+            rows[row] = WriteKind.PUT_EXPIRY
     return rows
 
 

@@ -15,7 +15,7 @@ from typing import NamedTuple, TextIO, cast
 
 from neumann.errors import BadInput
 from neumann.offline.tools.csv_rows import Header, split_rows
-from neumann.offline.tools.import_records import Reading, check_decoded, is_escaped
+from neumann.offline.tools.import_records import FileOptions, check_decoded, is_escaped
 
 UNNAMED = "unnamed"
 """The name for a first column that has none. pandas and R write their row labels into such a column."""
@@ -42,7 +42,7 @@ class _Trial(NamedTuple):
     error: str
 
 
-def find_header(text: TextIO, reading: Reading) -> Header:
+def find_header(text: TextIO, reading: FileOptions) -> Header:
     """Return the header of the file. Raises BadInput if it has none, or if its names are invalid."""
     key = reading.key or "key"
     trials = {delimiter: _try_delimiter(text, delimiter, key, raw=reading.raw) for delimiter in _DELIMITERS}

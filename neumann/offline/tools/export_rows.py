@@ -1,4 +1,4 @@
-"""Writes the rows of a `Source` as JSON Lines or CSV, for `neumann-admin export`.
+"""Writes the rows of an `ExportSource` as JSON Lines or CSV, for `neumann-admin export`.
 
 A JSON line holds one whole row, with its table, revision and time. A CSV file holds one table: the column
 `key`, and a column for each top-level field of the values. A value that is not a map goes into the column
@@ -15,7 +15,7 @@ import msgpack
 
 from neumann.errors import BadInput, NotFound
 from neumann.format import values
-from neumann.offline.tools.export_sources import Expiries, Row, Source
+from neumann.offline.tools.export_sources import Expiries, ExportSource, Row
 from neumann.offline.tools.import_records import EXPIRES_COLUMN, escape, escape_key
 from neumann.offline.tools.streams import spool
 from neumann.progress import Progress, no_progress
@@ -33,7 +33,7 @@ class Exported(NamedTuple):
 
 
 def export_rows(
-    source: Source,
+    source: ExportSource,
     tables: Sequence[str],
     write: Callable[[str], object],
     *,
@@ -68,7 +68,7 @@ def export_rows(
     return Exported(count, expiring)
 
 
-def _rows_with_expiry(source: Source, tables: Sequence[str], prefix: str) -> Iterator[Row]:
+def _rows_with_expiry(source: ExportSource, tables: Sequence[str], prefix: str) -> Iterator[Row]:
     """Yield the rows of each table once, with their `expires_in` filled in."""
     tables = list(dict.fromkeys(tables))
     with closing(source.one_state(tables, prefix)) as state:
@@ -82,7 +82,7 @@ def _rows_with_expiry(source: Source, tables: Sequence[str], prefix: str) -> Ite
                 raise _no_rows_error(source, table, prefix)
 
 
-def _no_rows_error(source: Source, table: str, prefix: str) -> NotFound:
+def _no_rows_error(source: ExportSource, table: str, prefix: str) -> NotFound:
     message = f"table {table} has no rows"
     if prefix:
         message += f" with the prefix {prefix!r}"

@@ -1,7 +1,7 @@
 """Provides the rows for an export, each with the time that it has left to live.
 
-A `Source` hides where the rows come from. `ViewSource` reads them from table files, and the command line has
-another source that requests them from a running node.
+An `ExportSource` hides where the rows come from. `ViewSource` reads them from table files, and the command
+line has another source that requests them from a running node.
 
 A row does not store its own lifetime. That is in its "expiry record", a row of the internal EXPIRY_TABLE
 which applies to one revision of the row (see node/replica/expiry.py). `Expiries` joins the two.
@@ -54,7 +54,7 @@ class SourceTime(NamedTuple):
     restores: Sequence[tuple[int, int]] = ()
 
 
-class Source(Protocol):
+class ExportSource(Protocol):
     """Rows to export: a running node, a snapshot, or a past state."""
 
     def tables(self) -> list[str]:
@@ -78,7 +78,7 @@ class Source(Protocol):
 
 
 class ViewSource:
-    """A `Source` for the unchanging rows of a `View`, as of `time_ns`."""
+    """An `ExportSource` for the unchanging rows of a `View`, as of `time_ns`."""
 
     def __init__(self, view: View, history: History, time_ns: int) -> None:
         self._view = view
@@ -119,7 +119,9 @@ class _ExpiryRecord(NamedTuple):
 class Expiries:
     """Joins rows with the `records` of the same state. It keeps only those of `tables` and `prefix`."""
 
-    def __init__(self, source: Source, records: Iterable[Row], tables: Sequence[str], prefix: str) -> None:
+    def __init__(
+        self, source: ExportSource, records: Iterable[Row], tables: Sequence[str], prefix: str
+    ) -> None:
         self._source = source
         self._time: SourceTime | None = None
 

@@ -15,7 +15,7 @@ from neumann.format.job_rows import DUE, FAILED, LEASES, TAKEN
 from neumann.format.job_states import JobState
 from neumann.format.times import time_text
 from neumann.format.tuple_keys import key, split_key
-from neumann.offline.tools.export_sources import Row, Source
+from neumann.offline.tools.export_sources import ExportSource, Row
 
 
 class ListedJob(NamedTuple):
@@ -29,7 +29,7 @@ class ListedJob(NamedTuple):
     error: str
 
 
-def list_jobs(source: Source, queue: str, state: JobState, now_ns: int) -> Iterator[ListedJob]:
+def list_jobs(source: ExportSource, queue: str, state: JobState, now_ns: int) -> Iterator[ListedJob]:
     """Yield the jobs of one queue, or of all if `queue` is empty. `now_ns` decides which jobs are due."""
     prefix = key(queue) if queue else ""
     if state == "failed":
@@ -40,7 +40,7 @@ def list_jobs(source: Source, queue: str, state: JobState, now_ns: int) -> Itera
         yield from _undelivered_jobs(source, prefix, state, now_ns)
 
 
-def _undelivered_jobs(source: Source, prefix: str, state: JobState, now_ns: int) -> Iterator[ListedJob]:
+def _undelivered_jobs(source: ExportSource, prefix: str, state: JobState, now_ns: int) -> Iterator[ListedJob]:
     """Yield the jobs in DUE that are in `state`, which is "waiting" or "delayed"."""
     for row in source.rows(DUE, prefix):
         match split_key(row.key):
@@ -50,7 +50,7 @@ def _undelivered_jobs(source: Source, prefix: str, state: JobState, now_ns: int)
                     yield _job_of(row, time_text(due_ns))
 
 
-def _taken_rows(source: Source, prefix: str, state: JobState) -> list[Row]:
+def _taken_rows(source: ExportSource, prefix: str, state: JobState) -> list[Row]:
     """Return the rows of delivered jobs that are in `state`, which is "running" or "waiting"."""
     taken = list(source.rows(TAKEN, prefix))
     leased = {row.key for row in source.rows(LEASES, prefix)}

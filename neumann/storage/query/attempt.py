@@ -8,7 +8,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 
 from neumann.storage.query.affinity import Affinity
-from neumann.storage.query.ambiguity import Reading
+from neumann.storage.query.ambiguity import NumberReading
 from neumann.storage.query.lookup import IndexCopy
 from neumann.storage.query.modeled import ModeledFields
 from neumann.storage.query.planner import InMode
@@ -16,7 +16,7 @@ from neumann.storage.query.recorded import Models
 
 
 @dataclasses.dataclass
-class Attempt:
+class RunAssumptions:
     """The assumptions for the next run of a statement.
 
     A run that refutes an assumption corrects it, and the statement starts again, for one of these reasons:
@@ -49,7 +49,7 @@ class Attempt:
     in_mode: InMode = InMode.AS_SET
     may_index: bool = True
     modeled: ModeledFields = dataclasses.field(default_factory=dict)
-    reading: Reading = dataclasses.field(default_factory=Reading)
+    reading: NumberReading = dataclasses.field(default_factory=NumberReading)
 
     def replan(self, fields: dict[str, list[str]]) -> None:
         """Keep the fields, and forget their types, because another plan reads other cells."""

@@ -63,7 +63,7 @@ def _in_utc(text: str) -> str:
 
 
 @dataclasses.dataclass(slots=True)
-class _Group:
+class _InstantGroup:
     """The statement, or a pair of parentheses in it, as far as it has been read.
 
     Attributes:
@@ -117,7 +117,7 @@ def _find_offsets(sql: str, columns: Collection[str], names: set[str]) -> list[i
     """Return the ascending offsets that need COLLATE, and add possible aliases of `columns` to `names`."""
     offsets = set()
     collated = set()  # A second COLLATE at these offsets would replace the statement's own.
-    groups = [_Group()]
+    groups = [_InstantGroup()]
     before = ""
     left_end = 0
     for (word, end), (after, _) in pairwise(chain(words_of(sql), [("", 0)])):
@@ -129,7 +129,7 @@ def _find_offsets(sql: str, columns: Collection[str], names: set[str]) -> list[i
             is_argument = before == "(" and group.opener in _PASSING
             is_operand = before in _BEFORE_AN_OPERAND or is_listed or is_argument
             opener = group.opener if before in ("(", ",") and group.opener in _PASSING else before
-            groups.append(_Group(opener, group.clause, is_operand, left_end))
+            groups.append(_InstantGroup(opener, group.clause, is_operand, left_end))
         elif word == ")" and len(groups) > 1:
             groups.pop()
             is_time = group.has_time if group.columns is None else group.columns == [True]

@@ -45,7 +45,7 @@ _Mentions = Sequence[tuple[Mention, set[Origin]]]
 
 
 @dataclasses.dataclass
-class _Group:
+class _NestedTimeGroup:
     """The statement, a pair of parentheses or a CASE, as far as it has been read.
 
     Attributes:
@@ -105,7 +105,7 @@ def collate(sql: str, bindings: Bindings, modeled: ModeledFields) -> str:
         derived = {at for document, at in extractions if carriers.may_yield_times(document)}
 
     positions: list[int] = []
-    groups = [_Group()]
+    groups = [_NestedTimeGroup()]
     for at, word in enumerate(words[: len(ends)]):
         group = groups[-1]
         if word == "collate":
@@ -131,23 +131,23 @@ def header(text: str) -> str:
     return fold(item[1]) if item else text
 
 
-def _follow(words: Sequence[str], at: int, groups: list[_Group]) -> None:
+def _follow(words: Sequence[str], at: int, groups: list[_NestedTimeGroup]) -> None:
     """Update the open groups for the word at this position."""
     word, group = words[at], groups[-1]
     if word in ("(", "case"):
         is_path = (group.is_path or _follows_arrow(words, at)) and words[at + 1] != "select"
-        groups.append(_Group(words[at - 1] if word == "(" else word, at, is_path, start=at + 1))
+        groups.append(_NestedTimeGroup(words[at - 1] if word == "(" else word, at, is_path, start=at + 1))
     elif len(groups) > 1 and (word == ")" or (word, group.opener) == ("end", "case")):
         groups.pop()
     elif word in _BEFORE_A_CONDITION:
         is_path = group.is_path or group.opener in _EXTRACTING
-        groups[-1] = _Group(group.opener, group.opening, is_path, start=at + 1)
+        groups[-1] = _NestedTimeGroup(group.opener, group.opening, is_path, start=at + 1)
     elif word in _COMPARING and not group.operator:
         is_arrow = _follows_arrow(words, at + 1)
         group.operator = 0 if is_arrow else at
 
 
-def _give_way(words: Sequence[str], group: _Group, positions: list[int]) -> None:
+def _give_way(words: Sequence[str], group: _NestedTimeGroup, positions: list[int]) -> None:
     """Keep the statement's own COLLATE in force. One that is inserted left of the comparison would win."""
     if group.operator and not group.has_collation:
         left = slice(bisect_left(positions, group.start), bisect_left(positions, group.operator))
@@ -172,7 +172,7 @@ def _unlabeled_extractions(
 
     That is the end of a constant path, where the statement's own COLLATE still wins, or else of the document.
     """
-    groups = [_Group()]
+    groups = [_NestedTimeGroup()]
     for at, end in enumerate(ends):
         inner, depth = groups[-1], len(groups)
         _follow(words, at, groups)
@@ -189,7 +189,7 @@ def _unlabeled_extractions(
 def _criteria(words: Sequence[str], ends: Sequence[int]) -> dict[int, int]:
     """Map the end of each word to the offset of the innermost WHERE, ORDER BY or the like around it, or 0."""
     criteria = {}
-    groups = [_Group()]
+    groups = [_NestedTimeGroup()]
     by_depth = {0: 0, 1: 0}
     for at, end in enumerate(ends):
         depth = len(groups)

@@ -79,7 +79,7 @@ class _Query:
 
 
 @dataclasses.dataclass
-class _Group:
+class _ScopeGroup:
     """The statement, or a pair of parentheses in it, as far as it has been read.
 
     Attributes:
@@ -109,7 +109,7 @@ class Scopes:
         self._named_queries: dict[str, _Query] = {}
         self._resolved: dict[tuple[_Select, str, str], set[Origin]] = {}
 
-        groups = [_Group(None, _Select(None))]
+        groups = [_ScopeGroup(None, _Select(None))]
         for at in range(len(self._ends)):
             self._read_word(at, groups)
 
@@ -127,13 +127,13 @@ class Scopes:
 
     # --- reading the statement -----------------------------------------------------------------------
 
-    def _read_word(self, at: int, groups: list[_Group]) -> None:
+    def _read_word(self, at: int, groups: list[_ScopeGroup]) -> None:
         before, word, after = self._words[at - 1], self._words[at], self._words[at + 1]
         group = groups[-1]
         begins_source = group.clause == "from" and before in ("from", "join", ",", "(")
 
         if word == "(":
-            inner = _Group(group.select, group.select, "from" if begins_source else "")
+            inner = _ScopeGroup(group.select, group.select, "from" if begins_source else "")
             inner.is_source = begins_source
             if group.clause == "with" and before in ("as", "materialized"):
                 inner.query = group.defined

@@ -18,7 +18,7 @@ from neumann.format.command import row_key, table_end
 from neumann.format.table import Columns
 from neumann.storage.query.columns import COLUMNS_MAX, Interrupt, fields_of, fold_of
 from neumann.storage.store.merge import BLOCKS_PER_READ
-from neumann.storage.store.table_reader import Reading
+from neumann.storage.store.table_reader import ScanOptions
 from neumann.storage.store.view import SortedRows, View
 
 _Starts = Mapping[str, str]
@@ -143,7 +143,7 @@ def _starts_in_file(file: SortedRows, table: str, check: Interrupt) -> _Starts |
         return starts
 
     reverse = False
-    for rows in file.chunks(resume_at, stop, reverse, *Reading(BLOCKS_PER_READ, cached_blocks=1)):
+    for rows in file.chunks(resume_at, stop, reverse, *ScanOptions(BLOCKS_PER_READ, cached_blocks=1)):
         if (starts := _merge_starts(starts, _starts_in_run(rows))) is None:
             searches[table] = _Search(None, stop)
             return None

@@ -61,7 +61,7 @@ class Tally:
         return JobCounts(self.waiting, self.delayed, self.running, self.failed, oldest_waiting_s)
 
 
-class _Group(NamedTuple):
+class _QueueRows(NamedTuple):
     """Consecutive rows of one queue: their addresses (table and key), and when they were written."""
 
     queue: str
@@ -121,7 +121,7 @@ def counts_to_json(queues: dict[str, JobCounts]) -> JobsReply:
     }
 
 
-def _groups_by_queue(view: View, table: str, queue: str) -> Iterator[_Group]:
+def _groups_by_queue(view: View, table: str, queue: str) -> Iterator[_QueueRows]:
     """Yield the rows of `table` for one queue, or for all if `queue` is "". A queue may have many groups."""
     prefix = key(queue) if queue else ""
     for run in view.runs(*scan_range(table, start="", stop="", prefix=prefix)):
@@ -130,7 +130,7 @@ def _groups_by_queue(view: View, table: str, queue: str) -> Iterator[_Group]:
             # Parse only the first key of each group, because parsing a key costs far more than reading it.
             name, *_ = split_key(_key_of(run.keys[start]))
             stop = bisect_left(run.keys, row_key(table, prefix_end(key(name))), start)
-            yield _Group(name, run.keys[start:stop], run.times[start:stop])
+            yield _QueueRows(name, run.keys[start:stop], run.times[start:stop])
             start = stop
 
 

@@ -20,7 +20,7 @@ from neumann.format.table import Columns, Version, content_bytes, fingerprint_of
 from neumann.storage.store.deleted import TOMBSTONES_MIN, DeletedRange, DeletedRanges, subtract
 from neumann.storage.store.memtable import FrozenMemtable, KeyOrder
 from neumann.storage.store.merge import BLOCKS_PER_READ, merge, without_tombstones
-from neumann.storage.store.table_reader import Reading, WouldBlock
+from neumann.storage.store.table_reader import ScanOptions, WouldBlock
 
 _SHORT_SCAN_ROWS = 1000
 """A scan for at most this many rows reads one block at a time. A longer one reads ahead, as a merge does."""
@@ -145,7 +145,7 @@ class View:
         """
         assert limit is None or limit >= 0
         is_short = limit is not None and limit <= _SHORT_SCAN_ROWS
-        reading = Reading(1 if is_short else BLOCKS_PER_READ, _CACHED_BLOCKS, may_block)
+        reading = ScanOptions(1 if is_short else BLOCKS_PER_READ, _CACHED_BLOCKS, may_block)
 
         page: list[tuple[str, Version]] = []
         value_bytes = 0
@@ -177,14 +177,16 @@ class View:
         With `reverse` the highest run comes first, but each run still ascends. By default this reads as many
         blocks at once as a merge. Only the first `cached_blocks` of each table file use the cache.
         """
-        return self._runs(start, stop, reverse, Reading(blocks_per_read, cached_blocks))
+        return self._runs(start, stop, reverse, ScanOptions(blocks_per_read, cached_blocks))
 
     def versions(
         self, start: str, stop: str | None, reverse: bool = False, blocks_per_read: int = 1
     ) -> Iterator[Columns]:
         """Yield runs as `runs` does, but with tombstones, so that a caller can stop among deleted rows."""
         sources = self._memtable_runs(start, stop, reverse)
-        sources += [table.chunks(start, stop, reverse, *Reading(blocks_per_read)) for table in self._tables]
+        sources += [
+            table.chunks(start, stop, reverse, *ScanOptions(blocks_per_read)) for table in self._tables
+        ]
         return merge(sources, drop_tombstones=False, reverse=reverse)
 
     def unflushed(self, start: str, stop: str) -> Iterator[Columns]:
@@ -218,7 +220,7 @@ class View:
         memtables = [(self._order, self._newest), *((frozen.order, frozen.rows) for frozen in self._frozen)]
         return [order.runs(rows, start, stop, reverse) for order, rows in memtables if rows]
 
-    def _runs(self, start: str, stop: str | None, reverse: bool, reading: Reading) -> Iterator[Columns]:
+    def _runs(self, start: str, stop: str | None, reverse: bool, reading: ScanOptions) -> Iterator[Columns]:
         """Merge the memtables and the table files into runs of live rows."""
         sources = self._memtable_runs(start, stop, reverse)
         skipping = self._skipping
@@ -251,7 +253,7 @@ def _limit_rows(runs: Iterator[Columns]) -> Iterator[Columns]:
 
 
 def _table_runs(
-    table: SortedRows, parts: list[tuple[str, str | None]], reverse: bool, reading: Reading
+    table: SortedRows, parts: list[tuple[str, str | None]], reverse: bool, reading: ScanOptions
 ) -> Iterator[Columns]:
     """Yield a table file's runs for several ranges, which `parts` lists in ascending order."""
     for start, stop in reversed(parts) if reverse else parts:

@@ -19,7 +19,7 @@ from enum import Enum
 from typing import NamedTuple
 
 
-class Verdict(Enum):
+class LogVerdict(Enum):
     """What to do with the log. Bytes that are cut off are always saved in a copy first.
 
     INTACT    continue
@@ -69,7 +69,7 @@ class Rule(NamedTuple):
 
     name: str
     holds: Callable[[LogState], bool]
-    verdict: Verdict
+    verdict: LogVerdict
     why: str
 
 
@@ -81,38 +81,38 @@ RULES = (
     Rule(
         "head missing",
         lambda state: state.base_index > state.manifest_index,
-        Verdict.REFUSED,
+        LogVerdict.REFUSED,
         "starts after the store's newest manifest: entries between them are missing",
     ),
     Rule(
         ENDS_BELOW_MANIFEST,
         lambda state: state.end_index < state.manifest_index,
-        Verdict.REFUSED,
+        LogVerdict.REFUSED,
         "is corrupt or ends where the store's newest manifest stands, and can't be resumed after it",
     ),
     Rule(
         "manifest not found",
         lambda state: not state.manifest_found,
-        Verdict.REFUSED,
+        LogVerdict.REFUSED,
         "has another frame, or none, where the store's manifest names one: they are not of one node",
     ),
     # The log does not fit the sync mark.
     Rule(
         "corrupt below the mark",
         lambda state: state.end_index < state.mark_index and state.tail_known,
-        Verdict.CORRUPT,
+        LogVerdict.CORRUPT,
         "is corrupt where it was once durable",
     ),
     Rule(
         "ends below the mark",
         lambda state: state.end_index < state.mark_index,
-        Verdict.LOST,
+        LogVerdict.LOST,
         "ends before what was once durable, and what followed it is not known",
     ),
     Rule(
         "mark's segment missing",
         lambda state: state.mark_segment_lost and not state.tail_known,
-        Verdict.LOST,
+        LogVerdict.LOST,
         "has lost the segment that the sync mark names, and what was in it is not known",
     ),
     Rule(
@@ -120,17 +120,17 @@ RULES = (
         lambda state: (
             state.base_index <= state.mark_index and not state.mark_found and not state.mark_segment_lost
         ),
-        Verdict.REFUSED,
+        LogVerdict.REFUSED,
         "has another frame, or none, where the sync mark names one: they are not of one disk",
     ),
     # Everything that is known to have been durable is present.
     Rule(
         "torn batch",
         lambda state: state.bytes_after or state.files_after,
-        Verdict.TORN,
+        LogVerdict.TORN,
         "has a torn batch above the sync mark",
     ),
-    Rule("intact", lambda _: True, Verdict.INTACT, "is intact"),
+    Rule("intact", lambda _: True, LogVerdict.INTACT, "is intact"),
 )
 
 

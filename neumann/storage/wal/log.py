@@ -35,12 +35,12 @@ from neumann.storage.wal.writer import (
     Append,
     Create,
     Drop,
+    LogWriter,
     Operation,
     SealSegment,
     Synced,
     Truncate,
     WriteBatch,
-    Writer,
 )
 
 _NO_FRAME = (0, 0, b"")
@@ -53,7 +53,7 @@ class Log:
         self,
         files: LogFiles,
         segments: list[Segment],
-        writer: Writer,
+        writer: LogWriter,
         cache_bytes_max: int = TAIL_CACHE_BYTES,
     ) -> None:
         assert segments
@@ -92,7 +92,7 @@ class Log:
 
         position = Synced(base.index + 1, 0, base)
         first = Segment(posixpath.join(directory, names.segment_name(timeline, base.index + 1)), base)
-        log = cls(files, [first], Writer(disk, directory, segment_bytes, position))
+        log = cls(files, [first], LogWriter(disk, directory, segment_bytes, position))
         log._writer.run([log._plan_create(first)])
         return log
 
@@ -117,7 +117,7 @@ class Log:
         segments, recovery = recover(files, expected, aside_directory, lose)
         tail = segments[-1]
         position = Synced(tail.first_index, tail.end_bytes, tail.end)
-        writer = Writer(files.disk, files.directory, segment_bytes, position)
+        writer = LogWriter(files.disk, files.directory, segment_bytes, position)
         writer.open(tail.path)
 
         log = cls(files, segments, writer)

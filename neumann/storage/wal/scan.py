@@ -20,7 +20,7 @@ _PIECE_BYTES = 1024 * 1024
 _ZEROS = bytes(_PIECE_BYTES)
 
 
-class Scan(NamedTuple):
+class FrameScan(NamedTuple):
     """The good frames of a segment, which end at `segment.end_bytes`, and what follows them.
 
     Attributes:
@@ -36,7 +36,7 @@ class Scan(NamedTuple):
     bytes_after: int
 
 
-def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = ALL_BODIES) -> Scan:
+def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = ALL_BODIES) -> FrameScan:
     """Fill `segment` with the good frames of its file.
 
     Args:
@@ -89,7 +89,7 @@ def scan(data: bytes, segment: Segment, time_ns: int = 0, bodies_after: int = AL
 
     segment.extend(headers)
     segment.closed = is_closed
-    return Scan(segment, headers, why, corrupt, max(0, used_bytes(data) - segment.end_bytes))
+    return FrameScan(segment, headers, why, corrupt, max(0, used_bytes(data) - segment.end_bytes))
 
 
 def used_bytes(data: bytes) -> int:

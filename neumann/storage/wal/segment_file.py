@@ -22,7 +22,7 @@ from neumann.format.frame import HEADER_BYTES, CorruptFrame, Frame, FrameHeader,
 from neumann.format.ids import Configuration, LogPoint
 from neumann.format.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 from neumann.format.special import Marker
-from neumann.storage.wal.scan import ALL_BODIES, NO_BODIES, Scan, scan, used_bytes
+from neumann.storage.wal.scan import ALL_BODIES, NO_BODIES, FrameScan, scan, used_bytes
 from neumann.storage.wal.segment import Segment
 
 SEAL_BYTES_MAX = 512
@@ -226,7 +226,7 @@ def configuration_entries(data: bytes, where: str) -> list[tuple[FrameHeader, Co
     return [(header, entry) for header, entry in specials if isinstance(entry, Configuration)]
 
 
-def _scan_file(data: bytes, where: str, bodies_after: int) -> tuple[SegmentHeader, Scan]:
+def _scan_file(data: bytes, where: str, bodies_after: int) -> tuple[SegmentHeader, FrameScan]:
     header = segment_format.decode_header(data, where)
     return header, scan(data, Segment(where, header.previous), bodies_after=bodies_after)
 

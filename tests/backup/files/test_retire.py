@@ -46,7 +46,9 @@ class Runs:
         if is_first_killed:  # It left only its claim of the repository and its history file.
             history = self.clusters["first"].manifest.history
             with opened(self.repo.location, "") as (_, files):
-                files.write("records/claim/owner", claim.encode(claim.Claim(history, is_first_start=True)))
+                files.write(
+                    "records/claim/owner", claim.encode(claim.RepositoryClaim(history, is_first_start=True))
+                )
             for segment in self.wal.glob("*.wal"):
                 segment.unlink()
         else:

@@ -32,7 +32,7 @@ BUGS = (
         Mutation(
             "frames are acknowledged before they are synced",
             module="neumann.storage.wal.writer",
-            function="Writer._drain",
+            function="LogWriter._drain",
             old="            self._file.sync()\n",
             new="",
         ),
@@ -72,7 +72,7 @@ BUGS = (
         Mutation(
             "a new segment's name is taken for durable",
             module="neumann.storage.wal.writer",
-            function="Writer._create",
+            function="LogWriter._create",
             old="        self._disk.sync_dir(self._directory)\n",
             new="",
         ),

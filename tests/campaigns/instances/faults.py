@@ -119,7 +119,7 @@ FAULTS = {
         rules=("two writers",),
         patches=[
             _patch("node.protection.writer_decision:is_free", "return found.is_closed", "return True"),
-            _patch("node.protection.one_writer:Writer.refusal", "if self._settings is None", "if True"),
+            _patch("node.protection.one_writer:WriterGuard.refusal", "if self._settings is None", "if True"),
         ],
     ),
     "stray-copy-replaces-production": Fault(

@@ -36,7 +36,7 @@ MUTATIONS = (
     Mutation(
         "a configuration in the log changes nothing",
         module=STATE_MODULE,
-        function="State.append",
+        function="RaftState.append",
         old="self.memberships.append_frame(frame)",
         new="pass",
         bugs=(2,),
@@ -45,7 +45,7 @@ MUTATIONS = (
     Mutation(
         "configurations after the snapshot are forgotten at a start",
         module=STATE_MODULE,
-        function="State.__init__",
+        function="RaftState.__init__",
         old="in initial.later_configurations:",
         new="in ():",
         bugs=(3,),
@@ -72,7 +72,7 @@ MUTATIONS = (
     Mutation(
         "a vote is given and not written",
         module=STATE_MODULE,
-        function="State.set_vote",
+        function="RaftState.set_vote",
         old="self.outbox.vote = (term, voted_for)",
         new="self.durable_vote = (term, voted_for)",
         bugs=(12,),
@@ -93,7 +93,7 @@ MUTATIONS = (
     Mutation(
         "the commit index follows whatever a leader says",
         module=STATE_MODULE,
-        function="State.commit",
+        function="RaftState.commit",
         old="if index > self.commit_index:",
         new="if index != self.commit_index:",
         bugs=(15,),
@@ -198,7 +198,7 @@ MUTATIONS = (
     Mutation(
         "a report of a write from before a cut counts",
         module=STATE_MODULE,
-        function="State.persisted",
+        function="RaftState.persisted",
         old="if truncations != self.outbox.truncations or index <= self.durable_index:",
         new="if index <= self.durable_index:",
         bugs=(29,),

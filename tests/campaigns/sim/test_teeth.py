@@ -19,7 +19,7 @@ from neumann.node.node import Node
 from neumann.node.replica import proposer
 from neumann.node.replica.ages import EntryAges
 from neumann.raft.follower import Follower
-from neumann.raft.state import State
+from neumann.raft.state import RaftState
 from neumann.storage.store import helper_jobs
 from neumann.storage.wal import recover
 from tests.campaigns.sim.planted import run_until_failure
@@ -50,10 +50,10 @@ def test_pages_that_a_failed_fsync_has_lost(monkeypatch: pytest.MonkeyPatch) -> 
 def test_promises_before_they_are_durable(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node sends its votes and acknowledgements without waiting for the sync."""
 
-    def send_at_once(self: State, target: str, message: Message) -> None:
+    def send_at_once(self: RaftState, target: str, message: Message) -> None:
         self.send(target, message)
 
-    monkeypatch.setattr(State, "send_after_sync", send_at_once)
+    monkeypatch.setattr(RaftState, "send_after_sync", send_at_once)
 
     assert isinstance(run_until_failure("crash"), Violation)
 

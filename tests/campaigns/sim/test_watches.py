@@ -2,7 +2,7 @@
 
 import pytest
 
-from neumann.client.reads import Scan
+from neumann.client.reads import PagedScan
 from neumann.client.watch import Watch
 from neumann.errors import NeumannError
 from tests.campaigns.sim.planted import run_until_failure
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.release("planted")
 
 
 def test_a_listing_that_an_outage_cuts_short(monkeypatch):
-    next_page = Scan.next_page
+    next_page = PagedScan.next_page
 
     async def end_at_an_error(self):
         try:
@@ -21,7 +21,7 @@ def test_a_listing_that_an_outage_cuts_short(monkeypatch):
             self.is_done = True
             return iter(())
 
-    monkeypatch.setattr(Scan, "next_page", end_at_an_error)
+    monkeypatch.setattr(PagedScan, "next_page", end_at_an_error)
 
     error = run_until_failure("crash", "weather")
 

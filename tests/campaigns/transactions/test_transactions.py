@@ -14,7 +14,7 @@ from dataclasses import replace
 
 import pytest
 
-from neumann.client.transactions.attempt import Attempt, Found
+from neumann.client.transactions.attempt import Found, TransactionAttempt
 from neumann.client.writes import Update
 from neumann.errors import ConditionFailed
 from neumann.format.one_of import NO_PREFIXES
@@ -116,12 +116,12 @@ def trust_refusal_of_resent_commit(monkeypatch):
 
 def skip_the_round_of_the_first_get(monkeypatch):
     """Even the first get of an attempt skips the quorum round, and may be stale."""
-    monkeypatch.setattr(Attempt, "_may_read_stale", lambda self: True)
+    monkeypatch.setattr(TransactionAttempt, "_may_read_stale", lambda self: True)
 
 
 def trust_stale_gets(monkeypatch):
     """A run that returns or raises after nothing but gets is not validated."""
-    monkeypatch.setattr(Attempt, "_are_current", lambda self, rows: True)
+    monkeypatch.setattr(TransactionAttempt, "_are_current", lambda self, rows: True)
 
 
 def trust_the_stale_read_of_an_update(monkeypatch):

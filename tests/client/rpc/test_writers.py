@@ -17,7 +17,7 @@ import neumann.sync
 from neumann.cli.rows.node_rows import NodeRows
 from neumann.errors import BadInput
 from neumann.format import command, validation
-from neumann.format.naming import Writer, encode_naming, name_like, read_naming
+from neumann.format.naming import ProgramRun, encode_naming, name_like, read_naming
 from tests.cli.breakpoints import admin_held_at
 from tests.client.rpc.eviction import evict_sessions
 from tests.support.polling import wait_until
@@ -65,7 +65,7 @@ def test_the_name_is_that_of_the_file_or_module(tmp_path, arguments, name):
     ids=["colon", "reserved", "whitespace", "not UTF-8", "too long"],
 )
 def test_any_file_has_a_name_that_a_node_accepts(file):
-    writer = Writer(name_like(file), 5)
+    writer = ProgramRun(name_like(file), 5)
 
     accepted = validation.check(encode_naming(7, writer), command.Limits())
 

@@ -8,7 +8,7 @@ from neumann.backup.files.record_format import encode_record
 from neumann.backup.files.writer_record import KEY, SILENCE_S, Record
 from neumann.env.disk import RealDisk
 from neumann.errors import Unavailable
-from neumann.node.protection.writer_decision import POLL_S, State, Step, decide, parting_record
+from neumann.node.protection.writer_decision import POLL_S, InstanceState, Step, decide, parting_record
 from tests.support.memory_backend import MemoryBackend
 
 OWN = Record(run="own", lock="here", origin="first")
@@ -22,36 +22,41 @@ SUCCESSOR = Record(number=6, run="successor", lock="elsewhere")
 UNREADABLE = Record()
 SILENT_STEPS = round(SILENCE_S / writer_record.ASKING_POLL_S)
 
-NEWCOMER = State(OWN)
-WAITING = State(OWN, question=ASKED, silent_s=SILENCE_S - 1)
-HOLDER = State(HELD)
-REPLACED = State(HELD, winner=SUCCESSOR)
+NEWCOMER = InstanceState(OWN)
+WAITING = InstanceState(OWN, question=ASKED, silent_s=SILENCE_S - 1)
+HOLDER = InstanceState(HELD)
+REPLACED = InstanceState(HELD, winner=SUCCESSOR)
 REPAIR = Step(HOLDER, HELD._replace(answers=1))
 
 # The state, the record that is found, the seconds since the last read, and the step.
 STEPS = {
     "a missing record is created": (NEWCOMER, None, 0, Step(NEWCOMER, OWN._replace(number=1, origin="own"))),
-    "a closed record is taken": (NEWCOMER, CLOSED, 0, Step(State(OWN, previous=CLOSED), HELD)),
+    "a closed record is taken": (NEWCOMER, CLOSED, 0, Step(InstanceState(OWN, previous=CLOSED), HELD)),
     "so is this directory's": (
         NEWCOMER,
         CRASHED_HERE,
         0,
-        Step(State(OWN, previous=CRASHED_HERE), HELD),
+        Step(InstanceState(OWN, previous=CRASHED_HERE), HELD),
     ),
-    "any other holder is asked": (NEWCOMER, OTHER, 0, Step(State(OWN, question=ASKED), ASKED)),
-    "an old question does not shorten the wait": (NEWCOMER, ASKED, 60, Step(State(OWN, question=ASKED))),
+    "any other holder is asked": (NEWCOMER, OTHER, 0, Step(InstanceState(OWN, question=ASKED), ASKED)),
+    "an old question does not shorten the wait": (
+        NEWCOMER,
+        ASKED,
+        60,
+        Step(InstanceState(OWN, question=ASKED)),
+    ),
     "an unreadable record may have a holder": (
         NEWCOMER,
         UNREADABLE,
         0,
-        Step(State(OWN, question=Record(is_asked=True)), Record(is_asked=True)),
+        Step(InstanceState(OWN, question=Record(is_asked=True)), Record(is_asked=True)),
     ),
     "silence adds up": (WAITING, ASKED, 0.5, Step(WAITING._replace(silent_s=SILENCE_S - 0.5))),
     "a read that hangs adds little": (
-        State(OWN, question=ASKED),
+        InstanceState(OWN, question=ASKED),
         ASKED,
         60,
-        Step(State(OWN, question=ASKED, silent_s=POLL_S)),
+        Step(InstanceState(OWN, question=ASKED, silent_s=POLL_S)),
     ),
     "a silent holder is replaced": (
         WAITING,
@@ -59,10 +64,10 @@ STEPS = {
         1,
         Step(WAITING._replace(silent_s=SILENCE_S, previous=ASKED), HELD),
     ),
-    "a lost question is asked again": (WAITING, OTHER, 1, Step(State(OWN, question=ASKED), ASKED)),
-    "an answer wins": (WAITING, ANSWERED, 1, Step(State(OWN, winner=ANSWERED))),
-    "a faster newcomer wins": (WAITING, SUCCESSOR, 1, Step(State(OWN, winner=SUCCESSOR))),
-    "a close ends the wait": (WAITING, CLOSED, 0, Step(State(OWN, previous=CLOSED), HELD)),
+    "a lost question is asked again": (WAITING, OTHER, 1, Step(InstanceState(OWN, question=ASKED), ASKED)),
+    "an answer wins": (WAITING, ANSWERED, 1, Step(InstanceState(OWN, winner=ANSWERED))),
+    "a faster newcomer wins": (WAITING, SUCCESSOR, 1, Step(InstanceState(OWN, winner=SUCCESSOR))),
+    "a close ends the wait": (WAITING, CLOSED, 0, Step(InstanceState(OWN, previous=CLOSED), HELD)),
     "a write counts although its reply was lost": (WAITING, HELD, 0, Step(HOLDER)),
     "an idle holder writes nothing": (HOLDER, HELD, 60, Step(HOLDER)),
     "the holder answers": (HOLDER, HELD._replace(is_asked=True), 0, REPAIR),
@@ -74,11 +79,16 @@ STEPS = {
         HOLDER,
         OTHER._replace(number=5),
         0,
-        Step(State(HELD, winner=OTHER._replace(number=5))),
+        Step(InstanceState(HELD, winner=OTHER._replace(number=5))),
     ),
     "the successor's close revives nobody": (REPLACED, SUCCESSOR._replace(is_closed=True), 0, Step(REPLACED)),
     "nor does a late write of its own": (REPLACED, HELD._replace(answers=1), 0, Step(REPLACED)),
-    "a returned record does": (REPLACED, HELD._replace(number=7), 0, Step(State(HELD._replace(number=7)))),
+    "a returned record does": (
+        REPLACED,
+        HELD._replace(number=7),
+        0,
+        Step(InstanceState(HELD._replace(number=7))),
+    ),
 }
 
 
@@ -98,7 +108,7 @@ def test_the_step_after_a_read(state, found, elapsed_s, step):
     ],
 )
 def test_what_an_instance_writes_at_its_end(previous, found, has_run, written):
-    assert parting_record(State(HELD, previous=previous), found, has_run=has_run) == written
+    assert parting_record(InstanceState(HELD, previous=previous), found, has_run=has_run) == written
 
 
 @pytest.mark.parametrize(

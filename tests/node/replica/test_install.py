@@ -18,7 +18,7 @@ import pytest
 from neumann.env.disk import RealDisk
 from neumann.format.message import SnapshotOffer
 from neumann.node.lifecycle import installing
-from neumann.node.lifecycle.starter import Attempt
+from neumann.node.lifecycle.starter import AfterAttempt
 from neumann.node.node import Node
 from neumann.runtime import real_env
 from neumann.storage.snapshot import transfer
@@ -240,9 +240,9 @@ async def test_only_one_loop_opens_the_replica_after_an_install(
         starter = node.life_cycle.starter
         open_replica = starter.open_replica
 
-        async def postpone_once() -> Attempt:
+        async def postpone_once() -> AfterAttempt:
             monkeypatch.setattr(starter, "open_replica", open_replica)
-            return Attempt.RETRY
+            return AfterAttempt.RETRY
 
         # The node installs its own snapshot, and its first attempt to reopen the replica is postponed.
         monkeypatch.setattr(starter, "open_replica", postpone_once)

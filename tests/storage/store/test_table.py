@@ -34,7 +34,7 @@ from neumann.format.table import (
     fingerprints_of,
 )
 from neumann.storage.store.cache import BlockCache
-from neumann.storage.store.table_reader import COLD, PeekResult, Reading, Table
+from neumann.storage.store.table_reader import COLD, PeekResult, ScanOptions, Table
 from neumann.storage.store.table_writer import write_runs
 from tests.sim.disk import SimDisk
 from tests.support.page_cache import has_page_cache
@@ -128,8 +128,8 @@ def test_a_table_without_rows_is_no_table(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-@pytest.mark.parametrize("reading", [Reading(1), Reading(3), Reading(3, cached_blocks=2)])
-def test_runs_of_a_range_are_that_range(tmp_path: Path, reverse: bool, reading: Reading) -> None:
+@pytest.mark.parametrize("reading", [ScanOptions(1), ScanOptions(3), ScanOptions(3, cached_blocks=2)])
+def test_runs_of_a_range_are_that_range(tmp_path: Path, reverse: bool, reading: ScanOptions) -> None:
     rng = random.Random(2)
     rows = some_rows(rng, 120)
     ref, path = write(tmp_path, rows)

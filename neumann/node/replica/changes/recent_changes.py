@@ -59,7 +59,7 @@ class PackedChange(NamedTuple):
     time_ns: int
 
 
-class Page(NamedTuple):
+class WatchPage(NamedTuple):
     """Changes in log order, complete up to the index `through`. Many watchers may share one page."""
 
     changes: Sequence[PackedChange]
@@ -97,7 +97,7 @@ class RecentChanges:
         """The index up to which the frames were matched with the waiting watchers."""
         self._is_notify_scheduled = False
         self._last_turn_s = -math.inf
-        self._last_read: tuple[object, Page] = None, Page((), begin)
+        self._last_read: tuple[object, WatchPage] = None, WatchPage((), begin)
         """The last request that `read` collected a page for, and that page."""
 
     def add(self, frame: Frame, skipped: Sequence[int]) -> None:
@@ -159,9 +159,9 @@ class RecentChanges:
         for kept in (self._frames, self._last_indexes, self._skipped, self._decoded, self._writes):
             kept.clear()
         self._bytes = self._decoded_change_count = 0
-        self._last_read = None, Page((), self.applied)
+        self._last_read = None, WatchPage((), self.applied)
 
-    def read(self, table: str, prefix: str, after: int) -> Page:
+    def read(self, table: str, prefix: str, after: int) -> WatchPage:
         """Return the changes after index `after` to the rows of `table` whose keys start with `prefix`.
 
         The page ends before `applied` if more frames remain to be read. Raises Compacted if some of the
@@ -175,7 +175,7 @@ class RecentChanges:
                 detail={"kept_after": kept_after},
             )
         if after >= self.applied:  # a watcher that has the last page must not displace it from the cache
-            return Page([], after)
+            return WatchPage([], after)
 
         request = table, prefix, after, self.applied
         if request != self._last_read[0]:
@@ -190,10 +190,10 @@ class RecentChanges:
                 self._writes[last_index] = AppliedWrites(*self._frames[position])
             yield last_index, self._writes[last_index]
 
-    def _collect(self, table: str, prefix: str, after: int) -> Page:
+    def _collect(self, table: str, prefix: str, after: int) -> WatchPage:
         first = bisect_right(self._last_indexes, after)
         if first == len(self._frames):  # only markers lie between the last data frame and the restart
-            return Page([], self.applied)
+            return WatchPage([], self.applied)
 
         end = min(first + _READ_FRAMES_MAX, bisect_left(self._last_indexes, after + _READ_ENTRIES_MAX) + 1)
         last_indexes = self._last_indexes[first:end]
@@ -303,19 +303,19 @@ def bytes_in_memory(header: FrameHeader) -> int:
     return header.body_bytes + _FRAME_BYTES
 
 
-def _fill_page(changes: list[PackedChange], through: int) -> Page:
+def _fill_page(changes: list[PackedChange], through: int) -> WatchPage:
     """Build a page from as many of these changes as fit, without splitting those of one entry."""
     values = filter(None, map(attrgetter("value"), changes))
     if len(changes) <= PAGE_CHANGES and sum(map(len, values)) < _PAGE_BYTES:
-        return Page(changes, through)
+        return WatchPage(changes, through)
 
     size = 0
     for position, change in enumerate(changes):
         is_full = position >= PAGE_CHANGES or size >= _PAGE_BYTES
         if is_full and change.revision > (last := changes[position - 1].revision):
-            return Page(changes[:position], last)
+            return WatchPage(changes[:position], last)
         size += len(change.value or b"")
-    return Page(changes, through)
+    return WatchPage(changes, through)
 
 
 class _WriteRecorder(dict[str, Version]):

@@ -63,7 +63,7 @@ class Owner(Protocol):
     def drop(self, index: Index, error: NeumannError) -> None: ...
 
 
-class _Call(NamedTuple):
+class _WaitCall(NamedTuple):
     """The arguments of a call of `Index.wait` that has not been served yet."""
 
     since: int
@@ -99,7 +99,7 @@ class Index:
         # Ordered sets of addresses: the rows that wait for the next round, and those of the running one.
         self._changed: dict[str, None] = {}
         self._changed_in_round: dict[str, None] = {}
-        self._calls: dict[asyncio.Future[Any], _Call] = {}
+        self._calls: dict[asyncio.Future[Any], _WaitCall] = {}
         self._task: asyncio.Task[None] | None = None
         """The task that runs rounds, or None while none is needed."""
         self._error: NeumannError | None = None
@@ -185,7 +185,7 @@ class Index:
 
         loop = asyncio.get_running_loop()
         future: asyncio.Future[tuple[T, View]] = loop.create_future()
-        self._calls[future] = _Call(since, select, equality)
+        self._calls[future] = _WaitCall(since, select, equality)
         try:
             return await wait_until(future, loop.time() + wait_s)
         finally:

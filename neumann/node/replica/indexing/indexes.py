@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from neumann.errors import NeumannError, TooLarge, Unavailable
 from neumann.format.command import SEPARATOR
 from neumann.format.counts import row_count
-from neumann.format.find import Field, Query, index_name
+from neumann.format.find import Field, FindQuery, index_name
 from neumann.format.frame import Frame
 from neumann.node.replica.context import Context
 from neumann.node.replica.files.repair import Repair
@@ -69,7 +69,7 @@ class Indexes:
         self._timer: asyncio.TimerHandle | None = None
         """The timer for the next call of `_drop_idle`."""
 
-    def use(self, query: Query) -> Index:
+    def use(self, query: FindQuery) -> Index:
         """Return the index of a query, and start its build if necessary.
 
         Raises the index's error if it has failed within RETRY_S.
@@ -178,7 +178,7 @@ class Indexes:
         if self._context.has_ended:
             raise Unavailable("the node is stopping or installing a snapshot", remedy="try again")
 
-    def _create(self, query: Query) -> None:
+    def _create(self, query: FindQuery) -> None:
         self._check_running()
         index = Index(self._context, self, query.table, query.fields)
         self._indexes[query.table, query.fields] = index
