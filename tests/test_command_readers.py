@@ -239,7 +239,7 @@ def it_is_not_taken_for_a_naming_entry(applied):
 def wal_search_finds_its_writes(applied):
     header = frame_of(applied.command).header
     for row in BEFORE | applied.written:
-        entries = search._in_frame(None, header, [applied.command], search.Query(*split_row_key(row)))
+        entries = search._in_frame(None, header, [applied.command], search.EntryQuery(*split_row_key(row)))
 
         expected = [(row, bool(applied.read))] if row in applied.written else []
         assert [(row_key(entry.table, entry.key), entry.conditional) for entry in entries] == expected
@@ -251,7 +251,7 @@ def test_wal_search_counts_an_update_as_one_row():
     check = command.CHECK, command.EXPIRY_TABLE, command.expiry_key("t", "k"), (command.ABSENT,), None
     update = command.batch([put, check])
 
-    (entry,) = search._in_frame(None, frame_of(update).header, [update], search.Query("t", "k"))
+    (entry,) = search._in_frame(None, frame_of(update).header, [update], search.EntryQuery("t", "k"))
 
     assert (entry.matches, entry.rows) == (1, 1)
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 
 from neumann.backup.copy_log import Transfers
-from neumann.backup.copy_selection import Selection, Site
+from neumann.backup.copy_selection import CopySelection, Site
 from neumann.backup.files.repository import RepositoryFiles
 from neumann.backup.files.retire import shared_writes
 from neumann.errors import WrongHistory
@@ -21,7 +21,7 @@ _FENCED = b"fenced at the source of this copy\n"
 """The content of a `.retired` marker file that no operator asked for: see `copy_selection.select_backups`."""
 
 
-def marker_transfers(source_site: Site, target_site: Site, selection: Selection) -> Transfers:
+def marker_transfers(source_site: Site, target_site: Site, selection: CopySelection) -> Transfers:
     """Plan the transfers of the `.retired` marker files.
 
     There are none if an operator has reversed, only at the source, which of two conflicting timelines is
@@ -43,7 +43,7 @@ def marker_transfers(source_site: Site, target_site: Site, selection: Selection)
 
 
 def _markers_only_at_target(
-    source_site: Site, target_site: Site, selection: Selection
+    source_site: Site, target_site: Site, selection: CopySelection
 ) -> Iterator[tuple[Timeline, bool]]:
     """Yield each timeline that only the target has retired, and whether a copy retired it as fenced."""
     retired = target_site.catalog.retired & source_site.catalog.histories.keys()
@@ -51,7 +51,7 @@ def _markers_only_at_target(
         yield timeline, target_site.repository.read(f"{names.WAL}/{names.retired_name(timeline)}") == _FENCED
 
 
-def reconcile_markers(source_site: Site, target_site: Site, selection: Selection) -> list[WrongHistory]:
+def reconcile_markers(source_site: Site, target_site: Site, selection: CopySelection) -> list[WrongHistory]:
     """Remove outdated marker files, and return an error for each that an operator set only at the target.
 
     The marker file of a fenced timeline outlives the log that showed the fence, until a restore continues

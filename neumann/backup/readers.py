@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.contradiction import leads_to
-from neumann.backup.archive.writes import Span, Writes, last_index, writes_in
+from neumann.backup.archive.writes import EntrySpan, Writes, last_index, writes_in
 from neumann.backup.files import retire
 from neumann.backup.files.probe_cache import ProbeCache
 from neumann.backup.files.repository import RepositoryFiles
@@ -42,7 +42,7 @@ def readers_since(
         # A run after the recorded close has logged its election, and so has moved the end of the log.
         closed = closed_index(repository, timeline)
         is_closed = 0 < closed == last_index(archive, timeline)
-        return is_closed and writes_in(archive, Span(timeline, other.base.index, closed)) is Writes.NONE
+        return is_closed and writes_in(archive, EntrySpan(timeline, other.base.index, closed)) is Writes.NONE
 
     later = timelines.competitors(archive, history.timeline)
     return later if all(map(is_reader, reversed(later))) else []

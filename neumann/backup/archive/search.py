@@ -32,7 +32,7 @@ OPERATIONS = {"put": PUT, "delete": DELETE}
 _OPERATION_NAMES = {number: name for name, number in OPERATIONS.items()}
 
 
-class Query(NamedTuple):
+class EntryQuery(NamedTuple):
     """What to look for. None, or 0 for a time, matches everything. Both times are inclusive."""
 
     table: str | None = None
@@ -62,7 +62,7 @@ class Entry(NamedTuple):
     conditional: bool
 
 
-def search(catalog: Catalog, query: Query, problems: list[NeumannError]) -> Iterator[Entry]:
+def search(catalog: Catalog, query: EntryQuery, problems: list[NeumannError]) -> Iterator[Entry]:
     """Yield the matching entries, oldest first in each timeline. Add unreadable log to `problems`."""
     assert query.op is None or query.op in OPERATIONS
     if (error := compressed_error(catalog.directory, catalog.names)) is not None:
@@ -79,7 +79,7 @@ def _add_unusable_files(catalog: Catalog, problems: list[NeumannError]) -> None:
 
 
 def _in_timeline(
-    catalog: Catalog, timeline: Timeline, query: Query, problems: list[NeumannError]
+    catalog: Catalog, timeline: Timeline, query: EntryQuery, problems: list[NeumannError]
 ) -> Iterator[Entry]:
     """Yield the matches in one timeline, and add its gaps, corrupt files and cold files to `problems`."""
     first = catalog.index_at(timeline, query.from_ns)
@@ -110,7 +110,9 @@ def _in_timeline(
         yield from _in_segment(catalog, segment, scan.last.index, query)
 
 
-def _in_segment(catalog: Catalog, segment: SegmentFile, last_index: int, query: Query) -> Iterator[Entry]:
+def _in_segment(
+    catalog: Catalog, segment: SegmentFile, last_index: int, query: EntryQuery
+) -> Iterator[Entry]:
     """Yield the matches in a segment, which is intact up to `last_index`."""
     needles = [text.encode() for text in (query.table, query.key) if text is not None]
     for frame in _frames(catalog, segment):
@@ -142,7 +144,7 @@ def _frames(catalog: Catalog, segment: SegmentFile) -> Iterator[Frame]:
 
 
 def _in_frame(
-    timeline: Timeline, header: FrameHeader, commands: list[Command] | tuple[Command, ...], query: Query
+    timeline: Timeline, header: FrameHeader, commands: list[Command] | tuple[Command, ...], query: EntryQuery
 ) -> Iterator[Entry]:
     for index, command in enumerate(commands, header.first_index):
         try:
@@ -167,7 +169,7 @@ def _in_frame(
             )
 
 
-def _matches(row: Operation, query: Query) -> bool:
+def _matches(row: Operation, query: EntryQuery) -> bool:
     op, table, key, _condition, *_ = row
     return (
         op in _OPERATION_NAMES

@@ -29,7 +29,7 @@ class Writes(Enum):
     """It shows no write, but log that could have one is missing or unusable."""
 
 
-class Span(NamedTuple):
+class EntrySpan(NamedTuple):
     """A range of one timeline's entries, by index and time. Lower bounds are exclusive, upper inclusive."""
 
     timeline: Timeline
@@ -39,7 +39,7 @@ class Span(NamedTuple):
     until_ns: int = FOREVER_NS
 
 
-def writes_in(catalog: Catalog, span: Span, *, counts_expiry: bool = False) -> Writes:
+def writes_in(catalog: Catalog, span: EntrySpan, *, counts_expiry: bool = False) -> Writes:
     """Return whether clients wrote in this range. Markers are not writes.
 
     With `counts_expiry`, the deletion of an expired row is a write too, so the frame headers are enough to
@@ -76,7 +76,7 @@ def last_time_ns(catalog: Catalog, timeline: Timeline) -> int:
     return 0
 
 
-def _newest_first(catalog: Catalog, span: Span) -> Iterator[SegmentFile]:
+def _newest_first(catalog: Catalog, span: EntrySpan) -> Iterator[SegmentFile]:
     """Iterate backwards over the usable segments that begin before the end of the range."""
     last = span.until_index
     if span.until_ns < FOREVER_NS:
@@ -84,7 +84,7 @@ def _newest_first(catalog: Catalog, span: Span) -> Iterator[SegmentFile]:
     return catalog.newest_first(span.timeline, last)
 
 
-def _has_data_frames(catalog: Catalog, span: Span) -> bool:
+def _has_data_frames(catalog: Catalog, span: EntrySpan) -> bool:
     """Return whether the range has a data frame, from a client or from expiry, judging by frame headers."""
     for segment in _newest_first(catalog, span):
         scan = catalog.scan(segment, bodies=False)
@@ -110,7 +110,7 @@ def _has_data_frames(catalog: Catalog, span: Span) -> bool:
     return False
 
 
-def _may_have_client_entries(catalog: Catalog, span: Span) -> bool:
+def _may_have_client_entries(catalog: Catalog, span: EntrySpan) -> bool:
     """Return whether the range has a client's entry, or one that cannot be read. Ignores `after_ns`."""
     try:
         for segment in _newest_first(catalog, span):
@@ -134,7 +134,7 @@ def _may_have_client_entries(catalog: Catalog, span: Span) -> bool:
     return False
 
 
-def _is_complete(catalog: Catalog, span: Span) -> bool:
+def _is_complete(catalog: Catalog, span: EntrySpan) -> bool:
     """Return whether usable segments cover all indexes of the range, without a gap."""
     needed_index = span.until_index
     for segment in _newest_first(catalog, span):
@@ -146,7 +146,7 @@ def _is_complete(catalog: Catalog, span: Span) -> bool:
     return False
 
 
-def _has_unusable_file(catalog: Catalog, span: Span) -> bool:
+def _has_unusable_file(catalog: Catalog, span: EntrySpan) -> bool:
     """Return whether a file that begins after `after_index` fails to load, or is corrupt."""
     starts = catalog.first_indexes(span.timeline)
     for first_index in starts[bisect_right(starts, span.after_index) :]:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Container, Sequence
 
 from neumann.backup.files.check_records import Check
 from neumann.backup.files.repository import Backup, RepositoryFiles
-from neumann.backup.files.verdict import Verdict, verdict_of
+from neumann.backup.files.verdict import BackupVerdict, verdict_of
 from neumann.format import names
 from neumann.storage.snapshot.publish import table_path
 
@@ -39,7 +39,7 @@ class BackupRecords:
         """Return whether the records would still count against this backup if it were copied here again."""
         return verdict_of(self._checks[backup_id], is_lost=backup_id in self._lost).has_failed
 
-    def verdict(self, backup: Backup, *, contradiction: str = "", is_repaired: bool = False) -> Verdict:
+    def verdict(self, backup: Backup, *, contradiction: str = "", is_repaired: bool = False) -> BackupVerdict:
         """Return whether the backup is good, and if not, why.
 
         `contradiction` is how the archived log contradicts it, or "". `is_repaired` means that one of its

@@ -19,7 +19,7 @@ from itertools import takewhile
 from neumann.backup.files.check_records import Check, blamed_tables
 
 
-class State(Enum):
+class BackupState(Enum):
     """The state of a backup. The first one that applies counts."""
 
     INCOMPLETE = auto()
@@ -35,7 +35,7 @@ class State(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class BackupVerdict:
     """The state of a backup, with its reason.
 
     Attributes:
@@ -43,28 +43,28 @@ class Verdict:
         check: The backup's last verification or drill, if any.
     """
 
-    state: State
+    state: BackupState
     problem: str
     check: Check | None
 
     @property
     def is_verified(self) -> bool:
-        return self.state is State.VERIFIED
+        return self.state is BackupState.VERIFIED
 
     @property
     def is_usable(self) -> bool:
         """Whether nothing is known against the backup."""
-        return self.state in (State.UNCHECKED, State.VERIFIED)
+        return self.state in (BackupState.UNCHECKED, BackupState.VERIFIED)
 
     @property
     def may_restore(self) -> bool:
         """Whether nothing is known against the backup's own files."""
-        return self.is_usable or self.state is State.FAILED
+        return self.is_usable or self.state is BackupState.FAILED
 
     @property
     def has_failed(self) -> bool:
         """Whether the backup looks intact, and only the records show its problem."""
-        return self.state in (State.CORRUPT, State.FAILED)
+        return self.state in (BackupState.CORRUPT, BackupState.FAILED)
 
 
 def verdict_of(
@@ -75,7 +75,7 @@ def verdict_of(
     is_lost: bool = False,
     corrupt_files: Collection[str] = (),
     repaired_tables: Collection[str] = (),
-) -> Verdict:
+) -> BackupVerdict:
     """Return the verdict on one backup.
 
     Args:
@@ -92,18 +92,20 @@ def verdict_of(
     error = failures[0].error if failures else ""
 
     if incomplete:
-        return Verdict(State.INCOMPLETE, incomplete, last_check)
+        return BackupVerdict(BackupState.INCOMPLETE, incomplete, last_check)
     if contradiction:
-        return Verdict(State.FOREIGN, contradiction, last_check)
+        return BackupVerdict(BackupState.FOREIGN, contradiction, last_check)
     if corrupt_files:
-        return Verdict(State.CORRUPT, error or f"{min(corrupt_files)} is corrupt", last_check)
+        return BackupVerdict(BackupState.CORRUPT, error or f"{min(corrupt_files)} is corrupt", last_check)
 
     # A repair overrides the older records if it settles every failure since the last passed check.
     is_healed = repaired_tables and all(
         blamed_tables(check).intersection(repaired_tables) for check in failures
     )
     if is_lost and not is_healed:
-        return Verdict(State.CORRUPT, error or "a check of the repository found it corrupt", last_check)
+        return BackupVerdict(
+            BackupState.CORRUPT, error or "a check of the repository found it corrupt", last_check
+        )
     if failures and not is_healed:
-        return Verdict(State.FAILED, error, last_check)
-    return Verdict(State.VERIFIED if checks else State.UNCHECKED, "", last_check)
+        return BackupVerdict(BackupState.FAILED, error, last_check)
+    return BackupVerdict(BackupState.VERIFIED if checks else BackupState.UNCHECKED, "", last_check)

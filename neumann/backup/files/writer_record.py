@@ -57,28 +57,28 @@ class Record(NamedTuple):
         return f"on {self.host}, in {self.directory}"
 
 
-class Reading(NamedTuple):
+class FoundRecord(NamedTuple):
     """What a read has found. `record` is None if there is none, and `stored` also if it is unreadable."""
 
     record: Record | None
     stored: Stored | None = None
 
 
-def read(backend: Backend) -> Reading:
+def read(backend: Backend) -> FoundRecord:
     """Read the record. One that is corrupt or in cold storage counts as that of an unknown holder."""
     try:
         if (stored := backend.read(KEY)) is None:
-            return Reading(None)
+            return FoundRecord(None)
         body = decode_record(_LABEL, stored.data, backend.path(KEY))
     except Corrupt, ColdObject:
-        return Reading(Record())
+        return FoundRecord(Record())
 
     # A later release may add fields.
     known = {name: value for name, value in body.items() if name in Record._fields}
-    return Reading(Record(**known), stored)
+    return FoundRecord(Record(**known), stored)
 
 
-def replace(backend: Backend, old: Reading, record: Record) -> bool:
+def replace(backend: Backend, old: FoundRecord, record: Record) -> bool:
     """Replace what was read by `record`. Return False if another write is known to have interfered."""
     data = encode_record(_LABEL, record._asdict())
     try:

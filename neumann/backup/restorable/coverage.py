@@ -14,7 +14,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.compressed import compressed_error, compressed_files
 from neumann.backup.archive.ownership import require_own
 from neumann.backup.archive.running import NOT_RUNNING, Running
-from neumann.backup.archive.sources import Source
+from neumann.backup.archive.sources import SourceDirectories
 from neumann.backup.restorable.path import Window, empty_snapshots, snapshots_in
 from neumann.backup.restorable.windows import listed_windows
 from neumann.env.interfaces import Disk, Files
@@ -127,7 +127,7 @@ def archived_on_disk(disk: Disk, paths: Paths) -> Archived | None:
 
 
 def recoverable(
-    files: Files, source: Source, archived: Archived, catalog: Catalog | None = None
+    files: Files, source: SourceDirectories, archived: Archived, catalog: Catalog | None = None
 ) -> list[Window]:
     """Return the windows of the cluster's timeline that a new machine can restore, oldest first.
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, TypedDict
 from neumann.backup.archive.catalog import restore_points
 from neumann.backup.archive.log_check import LogRange
 from neumann.backup.archive.timelines import left_out_since
-from neumann.backup.archive.writes import Span, Writes, writes_in
+from neumann.backup.archive.writes import EntrySpan, Writes, writes_in
 from neumann.backup.restorable.clock_errors import ClockError, clock_errors
 from neumann.backup.restorable.path import Window
 from neumann.backup.restorable.survey import Survey
@@ -209,7 +209,7 @@ def timeline_state(survey: Survey, number: int) -> str:
         return "lives"
 
     is_left = any(
-        writes_in(survey.catalog, Span(lineage.timeline, after_ns=later.made_ns), counts_expiry=True)
+        writes_in(survey.catalog, EntrySpan(lineage.timeline, after_ns=later.made_ns), counts_expiry=True)
         is not Writes.SOME
         for later in survey.lineages[number + 1 :]
         if later.timeline not in survey.catalog.retired

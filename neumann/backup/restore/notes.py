@@ -14,7 +14,7 @@ from neumann.backup.archive import timelines
 from neumann.backup.archive.catalog import Catalog, describe_lost_log
 from neumann.backup.archive.running import Running
 from neumann.backup.archive.targets import TargetKind
-from neumann.backup.archive.writes import Span, Writes, writes_in
+from neumann.backup.archive.writes import EntrySpan, Writes, writes_in
 from neumann.backup.restorable.path import RecoveryPath
 from neumann.errors import (
     NotFound,
@@ -86,7 +86,10 @@ def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
 
     # These writes stay undone: an ancestor made them after the point at which its child branched off.
     for parent, child in pairwise(cut.history.records):
-        if writes_in(catalog, Span(parent.timeline, child.fork_index), counts_expiry=True) is Writes.SOME:
+        if (
+            writes_in(catalog, EntrySpan(parent.timeline, child.fork_index), counts_expiry=True)
+            is Writes.SOME
+        ):
             notes.append(
                 f"what was written on timeline {parent.timeline} after index {child.fork_index} was left by "
                 f"the restore of {time_text(child.time_ns, 3)}: --timeline {parent.timeline} has it"
@@ -96,7 +99,7 @@ def _notes_on_restores(catalog: Catalog, path: RecoveryPath) -> list[str]:
     for history in catalog.histories.values():
         child = history.records[-1]
         is_before = child.parent == timeline and cut.time_ns <= child.time_ns
-        undone = Span(timeline, child.fork_index, cut.index)
+        undone = EntrySpan(timeline, child.fork_index, cut.index)
         if is_before and writes_in(catalog, undone, counts_expiry=True) is Writes.SOME:
             notes.append(
                 f"this is the state that the restore of {time_text(child.time_ns, 3)} left: it had undone "

@@ -10,7 +10,7 @@
 import contextlib
 
 from neumann.backup.archive.catalog import Catalog, log_end
-from neumann.backup.archive.writes import Span, Writes, writes_in
+from neumann.backup.archive.writes import EntrySpan, Writes, writes_in
 from neumann.backup.data_directory import adopt
 from neumann.backup.data_directory.adopt import read_identity
 from neumann.env import Disk
@@ -205,4 +205,4 @@ def _has_writes(disk: Disk, paths: Paths, manifest: Manifest) -> bool:
     """Return whether the log of this directory has a write on the manifest's timeline."""
     # Until its first snapshot, a member has all its rows in the log. An interrupted formation has none.
     log = Catalog(disk, paths.wal)
-    return writes_in(log, Span(manifest.history.timeline), counts_expiry=True) is Writes.SOME
+    return writes_in(log, EntrySpan(manifest.history.timeline), counts_expiry=True) is Writes.SOME

@@ -4,7 +4,7 @@ A start with `protect` treats its directory like an empty one.
 """
 
 from neumann.backup.archive.catalog import Catalog
-from neumann.backup.archive.search import Query, search
+from neumann.backup.archive.search import EntryQuery, search
 from neumann.errors import NeumannError
 from neumann.format.manifest import Manifest
 
@@ -16,4 +16,4 @@ def never_held_a_row(manifest: Manifest, own_log: Catalog) -> bool:
         return False
 
     unreadable: list[NeumannError] = []
-    return not any(search(own_log, Query(op="put"), unreadable)) and not unreadable
+    return not any(search(own_log, EntryQuery(op="put"), unreadable)) and not unreadable

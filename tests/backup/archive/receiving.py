@@ -11,7 +11,7 @@ from typing import Any
 
 from neumann.backends.directory import DirectoryBackend
 from neumann.backup.archive.receive import ReceiverLag, UnknownLag, receive
-from neumann.backup.archive.receive_source import Source
+from neumann.backup.archive.receive_source import SourceNode
 from neumann.env.disk import RealDisk
 from neumann.env.net import RealNet
 
@@ -41,7 +41,7 @@ class Receiving:
             return await net.call(address, method, params, timeout_s)
 
         try:
-            await receive(Source(ask, [self.address]), self.target(), self.report)
+            await receive(SourceNode(ask, [self.address]), self.target(), self.report)
         finally:
             await net.close()
 

@@ -26,7 +26,7 @@ from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import check_log
 from neumann.backup.archive.receive import receive
 from neumann.backup.archive.receive_parts import Closer, LogDescription, PartWriter
-from neumann.backup.archive.receive_source import Source
+from neumann.backup.archive.receive_source import SourceNode
 from neumann.backup.archive.sources import source
 from neumann.backup.restorable.survey import survey
 from neumann.env.files import write_new
@@ -130,7 +130,7 @@ async def test_the_next_segment_is_received_while_one_is_closed(tmp_path: Path) 
         closer = Closer(slow, io_thread)
         target = receiving.target()
         task = asyncio.create_task(
-            receive(Source(net.call, [receiving.address]), target, receiving.report, closer=closer)
+            receive(SourceNode(net.call, [receiving.address]), target, receiving.report, closer=closer)
         )
 
         # While a segment waits to be closed, new writes reach the archive.
@@ -276,10 +276,10 @@ async def test_to_another_host_and_to_a_store(
             for _ in range(2):
                 await write_rows(node, range(20))
                 target = backends.backend(location)
-                await receive(Source(net.call, [receiving.address]), target, receiving.report, once=True)
+                await receive(SourceNode(net.call, [receiving.address]), target, receiving.report, once=True)
                 assert receiving.through >= commit_index(node) - 1
                 seal(node)
-            await receive(Source(net.call, [receiving.address]), target, receiving.report, once=True)
+            await receive(SourceNode(net.call, [receiving.address]), target, receiving.report, once=True)
 
             surveyed = survey(backends, source(backends, wal_dir=location), bodies=True)
             assert not surveyed.check.problems

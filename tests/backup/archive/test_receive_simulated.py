@@ -12,7 +12,7 @@ import pytest
 
 from neumann.backends.directory import DirectoryBackend
 from neumann.backup.archive.receive import ReceiverLag, UnknownLag, receive
-from neumann.backup.archive.receive_source import Source
+from neumann.backup.archive.receive_source import SourceNode
 from neumann.errors import Unavailable, WrongHistory
 from neumann.format.command import encode_put, pack_value
 from neumann.format.status import StatusView
@@ -36,7 +36,7 @@ class Scenario:
     def receive(self, once=False, addresses=None, status=None):
         """Start a receiver, and return its task. By default it tries the first leader first."""
         addresses = addresses or [machine.address for machine in (self.first_leader, *self.followers)]
-        source = Source(self.net.call, addresses, status=status)
+        source = SourceNode(self.net.call, addresses, status=status)
         target = DirectoryBackend(self.disk, "/wal", b"12345678")
         return asyncio.create_task(receive(source, target, self.reports.append, once=once))
 

@@ -1,7 +1,7 @@
 """`source` turns --repo, --wal-dir and --snapshot-dir into the locations of the log and of the snapshots.
 
-In the resulting `Source(wal_dir, snapshot_dir)`, an empty string means that there is no such directory.
-`raises_with` is `pytest.raises` that also checks the error's `detail`.
+In the resulting `SourceDirectories(wal_dir, snapshot_dir)`, an empty string means that there is no such
+directory. `raises_with` is `pytest.raises` that also checks the error's `detail`.
 """
 
 from pathlib import Path
@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from neumann.backends.location import normalize
-from neumann.backup.archive.search import Query, search
-from neumann.backup.archive.sources import Source, source
+from neumann.backup.archive.search import EntryQuery, search
+from neumann.backup.archive.sources import SourceDirectories, source
 from neumann.backup.restorable.survey import survey
 from neumann.env.disk import RealDisk
 from neumann.errors import BadInput, NeumannError, NotFound
@@ -21,11 +21,11 @@ DISK = RealDisk()
 
 def test_a_repository_is_a_wal_and_a_snapshot_directory(tmp_path: Path) -> None:
     (tmp_path / "snapshots").mkdir()
-    assert source(DISK, repo=str(tmp_path)) == Source("", f"{tmp_path}/snapshots")
+    assert source(DISK, repo=str(tmp_path)) == SourceDirectories("", f"{tmp_path}/snapshots")
 
     (tmp_path / "wal").mkdir()
-    assert source(DISK, repo=f"{tmp_path}/") == Source(f"{tmp_path}/wal", f"{tmp_path}/snapshots")
-    assert source(DISK, wal_dir=f"{tmp_path}/wal") == Source(f"{tmp_path}/wal", "")
+    assert source(DISK, repo=f"{tmp_path}/") == SourceDirectories(f"{tmp_path}/wal", f"{tmp_path}/snapshots")
+    assert source(DISK, wal_dir=f"{tmp_path}/wal") == SourceDirectories(f"{tmp_path}/wal", "")
 
 
 def test_an_archive_without_a_segment_is_empty_and_no_failure(tmp_path: Path) -> None:
@@ -36,7 +36,7 @@ def test_an_archive_without_a_segment_is_empty_and_no_failure(tmp_path: Path) ->
     assert surveyed.recoverable == {}
 
     problems: list[NeumannError] = []
-    assert list(search(surveyed.catalog, Query(), problems)) == []
+    assert list(search(surveyed.catalog, EntryQuery(), problems)) == []
     assert problems == []
 
 

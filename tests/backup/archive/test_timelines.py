@@ -15,7 +15,7 @@ import pytest
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.running import Running
-from neumann.backup.archive.sources import Source
+from neumann.backup.archive.sources import SourceDirectories
 from neumann.backup.archive.targets import LATEST, Target, parse_target
 from neumann.backup.archive.timelines import lineage_of
 from neumann.backup.data_directory import swap
@@ -76,7 +76,7 @@ def test_latest_after_two_restores_is_the_cluster_that_runs(production: Cluster,
 
     assert recover(LATEST, production, f"{tmp_path}/r") == second.rows
 
-    surveyed = survey(DISK, Source(production.archive, ""), bodies=True)
+    surveyed = survey(DISK, SourceDirectories(production.archive, ""), bodies=True)
     assert surveyed.unreachable == []
     assert surveyed.latest == second.manifest.history
     assert [str(lineage.timeline) for lineage in surveyed.lineages] == [
@@ -166,7 +166,7 @@ def test_a_trial_that_archived_into_the_repository_of_the_cluster(
             assert summary in refused.value.message
         choices = {f"--timeline {timeline_name(cluster)}" for cluster in (production, trial)}
         assert set(re.findall(r"--timeline [\w-]+", refused.value.remedy)) == choices
-    surveyed = survey(DISK, Source(production.archive, ""))
+    surveyed = survey(DISK, SourceDirectories(production.archive, ""))
     assert surveyed.latest is None
     assert [error.exit_code for error in surveyed.unreachable] == [WrongHistory.exit_code]
 
@@ -200,7 +200,9 @@ def test_a_running_cluster_always_means_its_own_timeline(production: Cluster, tm
         (note,) = planned.notes
         assert f"add --timeline {timeline_name(production)}" in note
 
-    surveyed = survey(DISK, Source(production.archive, ""), running=Running(timeline_name(production)))
+    surveyed = survey(
+        DISK, SourceDirectories(production.archive, ""), running=Running(timeline_name(production))
+    )
     assert surveyed.latest == production.manifest.history
     assert surveyed.unreachable == []
 

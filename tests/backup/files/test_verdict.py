@@ -12,7 +12,7 @@ import pytest
 
 from neumann import Repository
 from neumann.backup.files.check_records import DRILL, READ, Check, blamed_tables, error_field
-from neumann.backup.files.verdict import State, verdict_of
+from neumann.backup.files.verdict import BackupState, verdict_of
 from neumann.backup.restorable.losses import record_losses
 from neumann.backup.verify import ONE_BACKUP, verify
 from neumann.errors import ArchiveGap, Corrupt
@@ -35,26 +35,26 @@ REPAIRED = {"is_lost": True, "repaired_tables": {A, B}}
 
 # Each case has the backup's checks (newest first), its other records, and the expected state.
 CASES = {
-    "no record": ([], {}, State.UNCHECKED),
-    "passed": ([PASSED], {}, State.VERIFIED),
-    "passed after a failure": ([PASSED, BAD_A], {}, State.VERIFIED),
-    "failed after it passed": ([WRONG_ROWS, PASSED], {}, State.FAILED),
-    "its own check found corruption": ([BAD_A], LOST, State.CORRUPT),
-    "another backup's check found it": ([PASSED], LOST, State.CORRUPT),
-    "corrupt before its first check": ([], LOST, State.CORRUPT),
-    "only the mark is recorded": ([PASSED], {"corrupt_files": {A}}, State.CORRUPT),
-    "a file is gone": ([PASSED], {"incomplete": "missing"}, State.INCOMPLETE),
-    "incomplete and corrupt": ([BAD_A], LOST | {"incomplete": "missing"}, State.INCOMPLETE),
-    "contradicted": ([PASSED], {"contradiction": "another term"}, State.FOREIGN),
-    "repaired": ([BAD_A, PASSED], REPAIRED, State.VERIFIED),
-    "repaired, and never checked": ([], REPAIRED, State.UNCHECKED),
-    "both files repaired": ([BAD_B, BAD_A], REPAIRED, State.VERIFIED),
-    "one of two files repaired": ([BAD_A], REPAIRED | {"corrupt_files": {B}}, State.CORRUPT),
-    "one of two shared files repaired": ([PASSED], REPAIRED | {"corrupt_files": {B}}, State.CORRUPT),
-    "repaired, but with wrong rows": ([BAD_A, WRONG_ROWS], REPAIRED, State.CORRUPT),
-    "repaired, with a settled failure": ([BAD_A, PASSED, WRONG_ROWS], REPAIRED, State.VERIFIED),
-    "repaired, but another file is blamed": ([BAD_OTHER], REPAIRED, State.CORRUPT),
-    "repaired, but incomplete": ([BAD_A], REPAIRED | {"incomplete": "missing"}, State.INCOMPLETE),
+    "no record": ([], {}, BackupState.UNCHECKED),
+    "passed": ([PASSED], {}, BackupState.VERIFIED),
+    "passed after a failure": ([PASSED, BAD_A], {}, BackupState.VERIFIED),
+    "failed after it passed": ([WRONG_ROWS, PASSED], {}, BackupState.FAILED),
+    "its own check found corruption": ([BAD_A], LOST, BackupState.CORRUPT),
+    "another backup's check found it": ([PASSED], LOST, BackupState.CORRUPT),
+    "corrupt before its first check": ([], LOST, BackupState.CORRUPT),
+    "only the mark is recorded": ([PASSED], {"corrupt_files": {A}}, BackupState.CORRUPT),
+    "a file is gone": ([PASSED], {"incomplete": "missing"}, BackupState.INCOMPLETE),
+    "incomplete and corrupt": ([BAD_A], LOST | {"incomplete": "missing"}, BackupState.INCOMPLETE),
+    "contradicted": ([PASSED], {"contradiction": "another term"}, BackupState.FOREIGN),
+    "repaired": ([BAD_A, PASSED], REPAIRED, BackupState.VERIFIED),
+    "repaired, and never checked": ([], REPAIRED, BackupState.UNCHECKED),
+    "both files repaired": ([BAD_B, BAD_A], REPAIRED, BackupState.VERIFIED),
+    "one of two files repaired": ([BAD_A], REPAIRED | {"corrupt_files": {B}}, BackupState.CORRUPT),
+    "one of two shared files repaired": ([PASSED], REPAIRED | {"corrupt_files": {B}}, BackupState.CORRUPT),
+    "repaired, but with wrong rows": ([BAD_A, WRONG_ROWS], REPAIRED, BackupState.CORRUPT),
+    "repaired, with a settled failure": ([BAD_A, PASSED, WRONG_ROWS], REPAIRED, BackupState.VERIFIED),
+    "repaired, but another file is blamed": ([BAD_OTHER], REPAIRED, BackupState.CORRUPT),
+    "repaired, but incomplete": ([BAD_A], REPAIRED | {"incomplete": "missing"}, BackupState.INCOMPLETE),
 }
 
 

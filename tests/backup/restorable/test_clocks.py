@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from neumann.backup.archive.sources import Source
+from neumann.backup.archive.sources import SourceDirectories
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.restorable.survey import survey
 from neumann.backup.restore.destination import RestorePlan
@@ -81,7 +81,7 @@ def test_what_is_shown_as_recoverable_is_the_end_and_nothing_less(cluster: Clust
     """Bug: the time was cut to the millisecond. After a clock was set back, that left out all later
     writes."""
     end = cluster.archived_end
-    (windows,) = survey(DISK, Source(cluster.archive, "")).recoverable.values()
+    (windows,) = survey(DISK, SourceDirectories(cluster.archive, "")).recoverable.values()
     printed = str(windows[-1]).partition(" .. ")[2].partition(" (")[0]  # "<start> .. <end> (...)"
 
     options = restore_options(parse_target(until=printed), cluster, f"{cluster.archive}-to")

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from neumann.backup.archive.log_check import exit_code_of
-from neumann.backup.archive.sources import Source
+from neumann.backup.archive.sources import SourceDirectories
 from neumann.backup.archive.targets import parse_target
 from neumann.backup.restorable.survey import survey
 from neumann.errors import ArchiveGap, BeyondArchive, NeumannError, NotFound
@@ -40,7 +40,7 @@ def cluster(tmp_path: Path) -> Cluster:
 
 def surveyed_problems(cluster: Cluster, *, restored_to: str) -> list[NeumannError]:
     """Return the problems of the survey, and assert that planning a restore has the same exit code."""
-    archive = survey(DISK, Source(cluster.archive, f"{cluster.archive}-snapshots"), bodies=True)
+    archive = survey(DISK, SourceDirectories(cluster.archive, f"{cluster.archive}-snapshots"), bodies=True)
     problems = archive.check.problems + archive.unreachable
 
     code = 0
@@ -156,5 +156,5 @@ def test_a_timeline_that_was_given_up_and_whose_log_has_gone_is_no_loss(
     for path in segment_files(cluster.archive)[:6]:
         path.unlink()
 
-    archive = survey(DISK, Source(cluster.archive, snapshots))
+    archive = survey(DISK, SourceDirectories(cluster.archive, snapshots))
     assert archive.check.problems + archive.unreachable == []

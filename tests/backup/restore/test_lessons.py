@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from neumann.backup.archive.catalog import Catalog
-from neumann.backup.archive.sources import Source
+from neumann.backup.archive.sources import SourceDirectories
 from neumann.backup.archive.targets import Target, TargetKind, parse_target
 from neumann.backup.restorable.survey import survey
 from neumann.backup.restore.destination import RestorePlan
@@ -349,7 +349,7 @@ def test_foundationdb_1740_what_another_tool_aged_out_is_not_promised(tmp_path: 
         else:
             path.unlink()
 
-        (windows,) = survey(DISK, Source(cluster.archive, backup)).recoverable.values()
+        (windows,) = survey(DISK, SourceDirectories(cluster.archive, backup)).recoverable.values()
         for position, window in enumerate(windows):
             for index in {window.first_index, window.last_index}:
                 to = str(tmp_path / f"to-{number}-{position}-{index}")

@@ -12,7 +12,7 @@ import pytest
 
 from neumann.backup.archive.catalog import Catalog
 from neumann.backup.archive.log_check import check_log
-from neumann.backup.archive.search import Query, search
+from neumann.backup.archive.search import EntryQuery, search
 from neumann.backup.archive.targets import parse_target
 from neumann.env.disk import RealDisk
 from neumann.errors import ArchiveGap, Corrupt, NeumannError, WrongHistory
@@ -70,7 +70,7 @@ def test_every_flipped_byte_of_a_part_is_noticed(tmp_path: Path) -> None:
     # The last flip is in entry 3. Entry 2 can still be restored and searched.
     assert plan(cluster, parse_target(until_index=2)).path.cut.index == 2
     errors: list[NeumannError] = []
-    assert len(list(search(Catalog(DISK, cluster.archive), Query(), errors))) == 1
+    assert len(list(search(Catalog(DISK, cluster.archive), EntryQuery(), errors))) == 1
     assert len(errors) == 1
 
 

@@ -87,7 +87,8 @@ FAULTS = {
             _patch(
                 "backup.directory_verdict:_is_left_behind",
                 "return True",
-                "return any(writes_in(archive, Span(one.timeline)) is Writes.SOME for one in split.theirs)",
+                "return any(writes_in(archive, EntrySpan(one.timeline)) is Writes.SOME "
+                "for one in split.theirs)",
             )
         ],
     ),

@@ -23,7 +23,7 @@ import time
 from collections import Counter
 from pathlib import Path
 
-from neumann.backup.archive.sources import Source
+from neumann.backup.archive.sources import SourceDirectories
 from neumann.backup.archive.targets import Target, TargetKind, parse_target
 from neumann.backup.restorable.survey import survey
 from neumann.env.disk import RealDisk
@@ -101,7 +101,7 @@ def _check_target(family: Branches, target: Target, timeline: str, counts: Count
 
 def _check_windows(family: Branches, branch: Branch, counts: Counter[str]) -> None:
     """Require that a restore accepts exactly the printed windows (R14 in docs/internals/architecture.md)."""
-    windows = survey(DISK, Source(family.archive, family.backup)).recoverable[branch.name]
+    windows = survey(DISK, SourceDirectories(family.archive, family.backup)).recoverable[branch.name]
     _require(bool(windows), f"no window of {branch.name}", counts)
 
     for window in windows:

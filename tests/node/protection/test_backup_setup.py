@@ -15,7 +15,7 @@ from itertools import pairwise
 
 import pytest
 
-from neumann.backup.archive.sender import Failure, Upload
+from neumann.backup.archive.sender import SendFailure, Upload
 from neumann.config import BackupConfig, Config, WalConfig
 from neumann.env.interfaces import CommandEnd
 from neumann.errors import NeumannError
@@ -254,7 +254,7 @@ async def test_a_check_from_during_an_outage_blames_no_voter(cluster, monkeypatc
         return [note["step"] for note in (await cluster.request_status())["notes"]]
 
     async def fail(*_):
-        return Failure("disk", "the share is away")
+        return SendFailure("disk", "the share is away")
 
     # The checks are switched off, and the last one of n3 has missed the file.
     monkeypatch.setattr(DirectoryWatch, "run", lambda _: asyncio.sleep(0))

@@ -91,7 +91,7 @@ async def copy_snapshot(cluster, host):
         return _Folder(host.disk, f"{host.paths.snapshots}/{snapshot_id}")
 
     folder = files(snapshot["id"])
-    source = upload.Source(read_file(folder, names.MANIFEST), folder, files)
+    source = upload.SourceSnapshot(read_file(folder, names.MANIFEST), folder, files)
     upload.create(cluster.repository(), source, cluster.world.clock.wall_ns(), None)
 
 
