@@ -32,7 +32,7 @@ def test_it_prompts_for_the_token(browser: Browser, tmp_path: Path) -> None:
 
         # The field has the focus, and keeps it while tokens are refused. Each replaces the one before it.
         browser.press("another" + ENTER)
-        browser.wait("!login.hidden && reason.innerText == 'needs another token'")
+        browser.wait("!login.hidden && reason.innerText.includes('refused')")
         browser.press(f"“{TOKEN}”" + ENTER)  # No header can hold these quotes, which looked like an outage.
         browser.wait("!login.hidden && reason.innerText.includes('not valid')")
 

@@ -64,7 +64,7 @@ async function poll() {
   } catch (error) {
     if (error.status === 401 || (error.status === 403 && token)) {
       if (hasLoaded) forgetLoadedData();
-      else openSignIn(token ? "needs another token" : "needs a token");
+      else openSignIn(token ? "the node has refused this token; enter another" : "needs a token");
     } else {
       if (isOutage(error)) shownTimeline = "";
       showFailure(isOutage(error) || !error.status ? "NO RESPONSE" : "REFUSED", error.message);
