@@ -221,6 +221,22 @@ def test_a_visit_to_another_tab_does_not_run_the_query_again(browser, store):
     browser.wait("rows.innerText.trim() == '2'")
 
 
+def test_a_query_whose_repeat_fails_says_to_run_it_again(browser, store):
+    """Bug: its result stayed dimmed after the outage, and nothing said how to go on."""
+    _, url = store
+    error = "document.getElementById('rows-error').innerText"
+    open_link(browser, url, sql="SELECT value FROM accounts")
+
+    with browser.blocking("/query"):
+        browser.click("#sql-form button")
+        browser.wait(f"{error}.includes('Run query')")
+    assert browser.is_dimmed("#rows")
+
+    browser.click("#sql-form button")
+    browser.wait(f"!grid.matches('.outdated') && !{error}")
+    assert first_column(browser) == ["1"]
+
+
 def test_a_query_that_is_left_behind_is_cancelled(browser, store):
     """Bug: Back started each query that it passed, and these kept the node's few workers busy."""
     _, url = store

@@ -241,6 +241,7 @@ function showQuery(place, { isRepeated }) {
   const work = (signal) =>
     request("/query", { sql: place.sql }, exactNumbers, signal).catch((error) => {
       hasQueryFailedAgain = isRepeated && isOutage(error);
+      if (hasQueryFailedAgain) error.message += '\nThe page does not repeat this query again. Press "Run query".';
       throw error;
     });
   showRead(place, { title: "Query result", work, show: (result) => showResult(place, result) });
