@@ -21,6 +21,14 @@ pytestmark = pytest.mark.integration
 TOKEN = "s3cret"
 
 
+def change_role(member, tokens: Path, name: str, role: str) -> None:
+    """Give the token with this name another role, and reload the node."""
+    text, count = re.subn(rf"(?m)^{name}\s+\w+", f"{name} {role}", tokens.read_text())
+    assert count == 1
+    tokens.write_text(text)
+    member.process.send(signal.SIGHUP)
+
+
 def test_it_prompts_for_the_token(browser: Browser, tmp_path: Path) -> None:
     (tmp_path / "token").write_text(TOKEN)
     with Cluster(tmp_path, ("n1",), {"security": {"token_file": str(tmp_path / "token")}}) as cluster:
@@ -86,6 +94,14 @@ def test_the_role_of_the_token_limits_the_console(browser, tmp_path):
         browser.wait("snapshot.checkVisibility()")
         browser.click("#snapshot")
         browser.wait("done.className == 'trouble' && !main.hidden")
+
+        # Bug: the rows stayed on the page after the token's role was lowered.
+        browser.click("a[href^='#data']")
+        browser.wait("rows.innerText.includes('4711') && !grid.matches('.outdated')")
+        change_role(member, tokens, "read", "metrics")
+        browser.wait("document.getElementById('tables-note')?.innerText.includes('permission denied')")
+        assert "salaries" not in browser.run("return document.documentElement.outerHTML + location.href")
+        assert browser.run("return rows.rows.length") == 0
 
 
 def test_rows_do_not_outlive_the_token_that_loaded_them(browser, tmp_path):
@@ -186,6 +202,11 @@ def test_with_a_tokens_file_the_commands_ask_for_a_token(browser, tmp_path):
         (tmp_path / "token").write_text(token_of["operate"])
         member.must_admin("pause-writes", "--token-file", tmp_path / "token")
         browser.wait("document.getElementById('state').innerText.includes('--token-file')")
+
+        # The role "read" may not see past changes, so those that are loaded go when the role is lowered.
+        assert browser.run("return samples.rows.length") == 1
+        change_role(member, tokens, "backup", "read")
+        browser.wait("document.getElementById('samples')?.rows.length === 0 && !main.hidden")
 
 
 def test_with_the_nodes_certificate_the_commands_need_no_token(tmp_path):

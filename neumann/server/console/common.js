@@ -12,9 +12,15 @@ const UNITS = [
 ];
 const INVISIBLE = /[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]/g;
 const SQL_DRAFT = "neumann-sql"; // the key in sessionStorage under which data.js keeps the typed query
+// The paths that return rows or past changes, each with a cheap request that needs the same role.
+const ROLE_CHECKS = [
+  [/^\/(kv|query)/, "/kv?stale=true"],
+  [/^\/admin\/changes/, "/admin/changes/progress"],
+];
 
 let token = sessionStorage.getItem("neumann-token") ?? "";
 let hasLoaded = false; // whether any request of this page has succeeded
+const roleChecks = new Set(); // the requests of ROLE_CHECKS for the data that this page has loaded
 let now = Date.now(); // the node's clock
 let status = {}; // the latest response of /admin/status
 let listing = null; // the latest response of /admin/backups
@@ -95,8 +101,13 @@ function fillTable(body, rows) {
   );
 }
 
-// Forgets all that the page has loaded, so that the next person to sign in does not see it. The new page has no valid
-// token either, and asks for one.
+function noteLoaded(path) {
+  hasLoaded = true;
+  for (const [paths, check] of ROLE_CHECKS) if (paths.test(path)) roleChecks.add(check);
+}
+
+// Forgets all that the page has loaded, so that nobody sees it without a token that allows it. The new page asks for a
+// token, or shows what a lowered role still allows.
 function forgetLoadedData() {
   if (!hasLoaded) return;
   sessionStorage.removeItem(SQL_DRAFT);
@@ -111,7 +122,7 @@ async function request(path, body, reviver, signal) {
   const options = { signal, headers: token ? { Authorization: `Bearer ${token}` } : {} };
   if (body) Object.assign(options, { method: "POST", body: JSON.stringify(body) });
   const response = await fetch(path, options);
-  if (response.ok) hasLoaded = true;
+  if (response.ok) noteLoaded(path);
   if (response.status === 401) forgetLoadedData();
   const text = await response.text();
 

@@ -18,6 +18,15 @@ function watchedRequest(path) {
   return request(path).finally(() => clearTimeout(timer));
 }
 
+// Throws if the token's role no longer allows what the page has loaded. Every role may read the status.
+async function checkRole() {
+  for (const path of roleChecks) {
+    await watchedRequest(path).catch((error) => {
+      if (error.status === 403) throw error; // the status reports an outage
+    });
+  }
+}
+
 async function refresh() {
   status = await watchedRequest("/admin/status?cached=true");
   if (document.hidden) return; // it was hidden during the request
@@ -61,6 +70,7 @@ async function poll() {
   isPolling = true;
   try {
     await refresh();
+    if (token) await checkRole();
   } catch (error) {
     if (error.status === 401 || (error.status === 403 && token)) {
       if (hasLoaded) forgetLoadedData();
