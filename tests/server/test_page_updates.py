@@ -1,0 +1,79 @@
+"""The Overview of the web console stays current while it is open. test_page.py describes `browser`.
+
+The page lists a repository on S3 only every ten minutes. These tests block the listing to get that effect.
+"""
+
+import re
+from datetime import datetime
+
+import pytest
+
+from tests.server.browser import texts
+from tests.support.cluster import Cluster
+from tests.support.repositories import created
+
+pytestmark = [pytest.mark.integration, pytest.mark.release("procedures")]
+
+LISTING = "/admin/backups"
+TIME = r"\S+T[\d:.]+Z"
+
+
+@pytest.fixture
+def cluster(browser, tmp_path):
+    """One protected node with a verified backup and an archived write after it. Its Overview is open."""
+    with Cluster(tmp_path, ["n1"], {"backup": {"protect": str(created(tmp_path / "repo"))}}) as running:
+        running.start("--bootstrap")
+        running.wait_for(lambda status: status["protection"]["last_verification"], "a first backup", 120)
+        write_and_archive(running["n1"])
+
+        browser.open(running["n1"].admin_url)
+        browser.wait("reach.innerText.includes('Restorable') && backups.innerText.includes('ago')")
+        yield running
+
+
+def write_and_archive(member):
+    member.must_request("PUT", "/kv/t/k", 1)
+    member.must_request("POST", "/admin/archive/flush")
+
+
+def wait_for_poll(browser):
+    """Wait until the page has shown a status that it requested after this call."""
+    browser.run("performance.clearResourceTimings()")
+    # The first poll may have begun earlier, and the third begins after the second has been shown.
+    browser.wait("performance.getEntriesByName(`${origin}/metrics`).length >= 3")
+
+
+def shown_window(browser):
+    """Return the first and the last time of the sentence about the restorable window."""
+    [sentence] = texts(browser, "#reach")
+    return [datetime.fromisoformat(time) for time in re.findall(TIME, sentence)]
+
+
+def test_the_window_keeps_its_start_after_a_backup(browser, cluster):
+    """Bug: until the next listing, the window began at the new backup."""
+    member = cluster["n1"]
+    with browser.blocking(LISTING):
+        write_and_archive(member)
+        browser.click("#backup-now")
+        backup_id = browser.wait("/^backup (.+) is complete/.exec(done.innerText)?.[1]")
+
+        def reported_backup():
+            protection = member.status()["protection"]
+            last = protection["last_backup"]
+            return protection["window"] and last["backup"] == backup_id and last
+
+        backup_time = datetime.fromisoformat(browser.until(reported_backup)["time"])
+        wait_for_poll(browser)
+        first, _ = shown_window(browser)
+        assert first < backup_time
+
+    # Once the backup is listed, the window follows the leader's again.
+    browser.wait(f"backups.innerText.includes('{backup_id}')")
+    with browser.blocking(LISTING):
+
+        def ends_after_the_backup():
+            write_and_archive(member)
+            first, last = shown_window(browser)
+            return first < backup_time < last
+
+        browser.until(ends_after_the_backup)
