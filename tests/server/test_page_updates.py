@@ -77,3 +77,25 @@ def test_the_window_keeps_its_start_after_a_backup(browser, cluster):
             return first < backup_time < last
 
         browser.until(ends_after_the_backup)
+
+
+def test_the_age_of_a_verification_is_current(browser, cluster):
+    """Bug: it changed only with a listing, and a new verification waited for the leader's regular probe."""
+    member = cluster["n1"]
+
+    # The operator verifies in a terminal, and returns to the page. It has the leader probe, as `status` does.
+    member.must_admin("backup-verify", "latest")
+    browser.run("performance.clearResourceTimings(); dispatchEvent(new Event('focus'))")
+    browser.wait("performance.getEntriesByName(`${origin}/admin/status`).length")
+
+    # The age grows with the node's clock, which the page reads from the header Date.
+    with browser.blocking(LISTING):
+        wait_for_poll(browser)
+        browser.run(
+            """const get = Headers.prototype.get;
+            Headers.prototype.get = function (name) {
+              const value = get.call(this, name);
+              return name === "Date" ? new Date(Date.parse(value) + 3 * 3600e3).toUTCString() : value;
+            }"""
+        )
+        browser.wait("backups.innerText.includes('verified 3 h ago')")

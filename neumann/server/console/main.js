@@ -55,9 +55,11 @@ async function refresh() {
   );
   showQueues(metrics);
 
+  if (isProbeDue && status.protection) probeRepository();
   noticeBackup();
   noticeRepositoryChange();
   if (!isListing && performance.now() >= listingDue) refreshListing();
+  if (listing) showBackups(); // its ages grow
   showRecovery();
 }
 
