@@ -99,3 +99,24 @@ def test_the_age_of_a_verification_is_current(browser, cluster):
             }"""
         )
         browser.wait("backups.innerText.includes('verified 3 h ago')")
+
+
+def test_a_failed_action_says_what_and_when_and_ends_with_a_new_backup(browser, cluster):
+    """Bug: "Failed to fetch" stayed for ever."""
+    member = cluster["n1"]
+    member.stop()
+    browser.click("#backup-now")
+    failure = browser.wait("done.className == 'trouble' && done.innerText")
+    assert "Back up now" in failure
+    assert re.search(TIME, failure)
+    assert "fetch" not in failure
+
+    # The node's return is no success, but a backup from the command line is.
+    cluster.start()
+    browser.wait("verdict.innerText == 'SAFE'")
+    wait_for_poll(browser)
+    assert texts(browser, "#done") == [failure]
+
+    write_and_archive(member)
+    member.must_admin("backup")
+    browser.wait("!done.className && done.innerText.endsWith(' is complete')")

@@ -116,15 +116,20 @@ function forgetLoadedData() {
   location.reload();
 }
 
+// Throws the error of a request again, without the browser's own words for a network error, such as "Failed to fetch".
+function explainNetworkError(error) {
+  throw error instanceof TypeError ? new TypeError("the connection to the node failed") : error;
+}
+
 // Sends a GET to the node, or a POST if there is a `body`, and resolves to the JSON or text of the response. `reviver`
 // is for JSON.parse. An error response is thrown as an Error with `status` and `body`. Also sets `now`.
 async function request(path, body, reviver, signal) {
   const options = { signal, headers: token ? { Authorization: `Bearer ${token}` } : {} };
   if (body) Object.assign(options, { method: "POST", body: JSON.stringify(body) });
-  const response = await fetch(path, options);
+  const response = await fetch(path, options).catch(explainNetworkError);
   if (response.ok) noteLoaded(path);
   if (response.status === 401) forgetLoadedData();
-  const text = await response.text();
+  const text = await response.text().catch(explainNetworkError);
 
   now = Date.parse(response.headers.get("Date")) || Date.now();
   const isJson = response.headers.get("Content-Type")?.startsWith("application/json");
