@@ -11,22 +11,22 @@ the timeline's history file, if it was sent, and the last file that was sent.
 import contextlib
 import hashlib
 
-from neumann.env.files import read_file, write_durable
+from neumann.env.files import read_small_file, write_durable
 from neumann.env.interfaces import Disk
 from neumann.errors import NeumannError
-from neumann.format import names
+from neumann.format import names, small_files
 from neumann.format.ids import Timeline
-from neumann.format.node_files import decode_note, encode_note
+from neumann.format.node_files import encode_note
 
 _DIGEST_PREFIX = "sha256:"
 
 
 class SentFiles:
-    """Reads and writes the note at `path`. A note that is missing or unreadable lists no file."""
+    """Reads and writes the note. A note that is missing or unreadable lists no file."""
 
-    def __init__(self, disk: Disk, path: str) -> None:
+    def __init__(self, disk: Disk, paths: names.Paths) -> None:
         self._disk = disk
-        self._path = path
+        self._paths = paths
 
     def read(self, destination: str) -> list[str]:
         """Return the noted file names, or [] if the note is about another destination."""
@@ -49,7 +49,7 @@ class SentFiles:
 
     def is_unreadable(self) -> bool:
         """Return whether a note exists, but cannot be read."""
-        return not self._read_lines() and self._disk.exists(self._path)
+        return not self._read_lines() and self._disk.exists(self._paths.archived)
 
     def hide_command(self) -> None:
         """Replace a command that an earlier release has noted by its digest, as it may contain a password."""
@@ -59,14 +59,14 @@ class SentFiles:
 
     def _read_lines(self) -> list[str]:
         try:
-            return decode_note(read_file(self._disk, self._path), self._path)
+            return read_small_file(self._disk, self._paths, small_files.ARCHIVED) or []
         except NeumannError, OSError:
             return []
 
     def _write_lines(self, lines: list[str]) -> None:
         # Archiving must continue without disk space for the note, because it frees space.
         with contextlib.suppress(NeumannError, OSError):
-            write_durable(self._disk, self._path, encode_note(lines))
+            write_durable(self._disk, self._paths.archived, encode_note(lines))
 
 
 def _digest(destination: str) -> str:

@@ -12,14 +12,13 @@ from typing import NamedTuple
 
 from neumann.backends.router import Backends, entry_of
 from neumann.backup.replay.download import Original, locate
-from neumann.env.files import read_file, write_new
+from neumann.env.files import read_small_file, write_new
 from neumann.env.interfaces import Disk
 from neumann.env.loggers import get_logger
-from neumann.errors import Corrupt
-from neumann.format import names
+from neumann.format import names, small_files
 from neumann.format.manifest import Manifest, TableRef
 from neumann.format.names import Paths
-from neumann.format.node_files import decode_note, encode_note
+from neumann.format.node_files import encode_note
 
 _log = get_logger("neumann.restore")
 
@@ -34,7 +33,7 @@ class _Note(NamedTuple):
 
 def note_path(paths: Paths) -> str:
     """Return the path of the note in a data directory."""
-    return f"{paths.scratch}/downloaded"
+    return small_files.DOWNLOADED.path(paths)
 
 
 def remember(disk: Disk, paths: Paths, repository: str, backup: str, copied: Sequence[Original]) -> None:
@@ -95,12 +94,11 @@ def forget_after_check(disk: Disk, paths: Paths, backup: str) -> None:
 
 
 def _read(disk: Disk, paths: Paths) -> _Note | None:
-    path = note_path(paths)
-    try:
-        repository, backup, *words = decode_note(read_file(disk, path), path)
-    except FileNotFoundError, Corrupt:
+    note = read_small_file(disk, paths, small_files.DOWNLOADED)
+    if note is None:
         return None
 
+    repository, backup, *words = note
     files = zip(words[::3], map(int, words[1::3]), words[2::3], strict=True)
     return _Note(repository, backup, [Original(*fields) for fields in files])
 

@@ -9,12 +9,13 @@ hold COPY (backup/directory_verdict.py).
 import shlex
 from collections.abc import Iterable
 
-from neumann.env.files import read_file, write_durable
+from neumann.env.files import read_small_file, write_durable
 from neumann.env.interfaces import Disk
 from neumann.env.mutex import Mutex
+from neumann.format import small_files
 from neumann.format.ids import Timeline
 from neumann.format.names import Paths
-from neumann.format.node_files import decode_note, encode_note
+from neumann.format.node_files import encode_note
 
 _WRITING = Mutex()
 """The stream, the probe and the look for rivals each record from a thread of their own."""
@@ -22,10 +23,7 @@ _WRITING = Mutex()
 
 def read(disk: Disk, paths: Paths) -> set[str]:
     """Return the recorded rivals, as text. Raises Corrupt or OSError if the record can't be read."""
-    try:
-        return set(decode_note(read_file(disk, paths.rivals), paths.rivals))
-    except FileNotFoundError:
-        return set()
+    return set(read_small_file(disk, paths, small_files.RIVALS) or ())
 
 
 def corruption_remedy(paths: Paths) -> str:

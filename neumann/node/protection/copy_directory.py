@@ -10,12 +10,12 @@ import contextlib
 
 from neumann.backup.archive import copy_command
 from neumann.config import Config
-from neumann.env.files import read_file, write_durable
+from neumann.env.files import read_small_file, write_durable
 from neumann.env.interfaces import Disk, Files
 from neumann.errors import NeumannError
-from neumann.format import names
+from neumann.format import names, small_files
 from neumann.format.names import Paths
-from neumann.format.node_files import decode_note, encode_note
+from neumann.format.node_files import encode_note
 from neumann.remedy import admin_command, reload_or_restart
 
 
@@ -52,7 +52,7 @@ class RestorableNote:
 
     def __init__(self, disk: Disk, paths: Paths) -> None:
         self._disk = disk
-        self._path = paths.restorable
+        self._paths = paths
         self._noted = ""
         """What this run has noted. It counts even if the disk had no space for it."""
 
@@ -61,9 +61,7 @@ class RestorableNote:
         if self._noted:
             return self._noted == location
         try:
-            return decode_note(read_file(self._disk, self._path), self._path) == [location]
-        except FileNotFoundError:
-            return False
+            return read_small_file(self._disk, self._paths, small_files.RESTORABLE) == [location]
         except NeumannError, OSError:
             return True
 
@@ -71,4 +69,4 @@ class RestorableNote:
         if self._noted != location:
             self._noted = location
             with contextlib.suppress(NeumannError, OSError):
-                write_durable(self._disk, self._path, encode_note([location]))
+                write_durable(self._disk, self._paths.restorable, encode_note([location]))

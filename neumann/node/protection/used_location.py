@@ -41,7 +41,7 @@ def last_archived_ns(replica: Replica, location: str) -> int:
     The Raft log says how far it is archived, but not where. Only a note of another location shows that this
     one is new. A node without a note may be one whose volume was never mounted.
     """
-    if SentFiles(replica.env.disk, replica.paths.archived).is_about_another(location):
+    if SentFiles(replica.env.disk, replica.paths).is_about_another(location):
         return 0
     # The time is unknown if the node has dropped the last archived segment, which its snapshot then covers.
     return replica.applier.lag.archived_time_ns or replica.manifest.time_ns

@@ -15,10 +15,11 @@ from bisect import bisect_left
 from collections.abc import Callable
 from functools import partial
 
-from neumann.env.files import read_file, write_unsynced
+from neumann.env.files import read_small_file, write_unsynced
 from neumann.env.loggers import get_logger
 from neumann.errors import Corrupt, FormatTooNew
-from neumann.format.clock_readings import ClockReading, decode, encode
+from neumann.format import small_files
+from neumann.format.clock_readings import ClockReading, encode
 from neumann.format.special import TIME_ERROR_MAX_NS
 from neumann.node.replica.ages import positions_to_keep
 from neumann.node.replica.context import Context
@@ -33,7 +34,7 @@ class ClockReadings:
         self._readings: list[ClockReading] = []
         self._io_thread = context.io_threads.io
         self._disk = context.env.disk
-        self._path = context.paths.clock
+        self._paths = context.paths
         self._timeline = context.identity.timeline
 
     def __bool__(self) -> bool:
@@ -47,7 +48,7 @@ class ClockReadings:
             if error is None:
                 self._readings = readings
             else:
-                log.warning("%s can't be read, so rows may expire late: %s", self._path, error)
+                log.warning("%s can't be read, so rows may expire late: %s", self._paths.clock, error)
             done()
 
         self._io_thread.submit(partial(self._add_to_file, reading), ended)
@@ -74,18 +75,20 @@ class ClockReadings:
         readings = [readings[position] for position in kept]
 
         try:
-            write_unsynced(self._disk, self._path, encode(self._timeline, readings))
+            write_unsynced(self._disk, self._paths.clock, encode(self._timeline, readings))
         except OSError as error:  # The readings still count, and expiry may be what frees a full disk.
-            log.warning("%s can't be updated, so rows may expire late: %s", self._path, error)
+            log.warning("%s can't be updated, so rows may expire late: %s", self._paths.clock, error)
         return readings
 
     def _load(self) -> list[ClockReading]:
         """Return the saved readings, if they are of this timeline."""
         try:
-            timeline, readings = decode(read_file(self._disk, self._path), self._path)
-        except FileNotFoundError:
-            return []
+            saved = read_small_file(self._disk, self._paths, small_files.CLOCK)
         except (Corrupt, FormatTooNew) as error:  # expected after a power failure or a downgrade
             log.info("the readings of the clock begin again: %s", error.message)
             return []
+        if saved is None:
+            return []
+
+        timeline, readings = saved
         return readings if timeline == self._timeline else []

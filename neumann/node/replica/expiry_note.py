@@ -15,11 +15,12 @@ has only log times, so it does not depend on the clock at the time when it was w
 from collections.abc import Callable
 from functools import partial
 
-from neumann.env.files import read_file, write_unsynced
+from neumann.env.files import read_small_file, write_unsynced
 from neumann.env.loggers import get_logger
 from neumann.errors import Corrupt, FormatTooNew
+from neumann.format import small_files
 from neumann.format.command import EXPIRY_TABLE, row_key, table_end
-from neumann.format.expiry_note import Note, decode, encode
+from neumann.format.expiry_note import Note, encode
 from neumann.format.history import History
 from neumann.node.replica.context import Context
 from neumann.storage.store.merge import BLOCKS_PER_READ
@@ -116,12 +117,14 @@ class NoteFile:
     def _load(self, index_min: int, index_max: int) -> Note | None:
         """Return the saved note, if it is of this timeline and between these indexes."""
         try:
-            timeline, note = decode(read_file(self._disk, self._path), self._path)
-        except FileNotFoundError:
-            return None
+            saved = read_small_file(self._disk, self._context.paths, small_files.EXPIRY)
         except (Corrupt, FormatTooNew) as error:  # expected after a power failure or a downgrade
             log.info("the note of expiring rows will be rebuilt: %s", error.message)
             return None
+        if saved is None:
+            return None
+
+        timeline, note = saved
         return note if timeline == self._history.timeline and index_min <= note.index <= index_max else None
 
     def _save(self, note: Note) -> None:

@@ -6,22 +6,24 @@ file. Both functions block.
 
 import contextlib
 
-from neumann.env.files import read_file
+from neumann.env.files import read_small_file
 from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt
+from neumann.format import small_files
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
-from neumann.format.node_files import decode_note
 
 
 def read(disk: Disk, paths: Paths, manifest: Manifest) -> int:
     """Return the noted index of the gap on the timeline of this manifest, or 0 if there is none."""
     try:
-        timeline, index = decode_note(read_file(disk, paths.gap), paths.gap)
-    except FileNotFoundError:
-        return 0
+        note = read_small_file(disk, paths, small_files.GAP)
     except Corrupt, OSError:  # There was a gap, and any new backup follows it.
         return manifest.point.index
+    if note is None:
+        return 0
+
+    timeline, index = note
     return int(index) if timeline == str(manifest.history.timeline) else 0
 
 

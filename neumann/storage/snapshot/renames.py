@@ -18,10 +18,11 @@ import errno
 import posixpath
 from collections.abc import Iterable, Sequence
 
-from neumann.env.files import read_file, write_durable
+from neumann.env.files import read_small_file, write_durable
 from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, RefusedByState
 from neumann.format import journal as journal_format
+from neumann.format import small_files
 from neumann.format.journal import Journal, Move
 from neumann.format.names import Paths
 
@@ -44,12 +45,10 @@ def run(disk: Disk, paths: Paths, journal: Journal) -> None:
 
 def finish(disk: Disk, paths: Paths) -> str:
     """Finish or undo an interrupted swap. Return a message that reports which, or "" if there was none."""
-    try:
-        data = read_file(disk, paths.journal)
-    except FileNotFoundError:
+    journal = read_small_file(disk, paths, small_files.JOURNAL)
+    if journal is None:
         return ""
 
-    journal = journal_format.decode(data, paths.journal)
     try:
         return _swap(disk, paths, journal)
     except RefusedByState as error:

@@ -10,30 +10,27 @@ token too, and raft/ may match either.
 """
 
 from neumann.env import Disk
-from neumann.env.files import read_file, write_durable
-from neumann.errors import Corrupt
+from neumann.env.files import read_small_file, write_durable
 from neumann.format.names import Paths
-from neumann.format.node_files import decode_note, encode_note
+from neumann.format.node_files import encode_note
+from neumann.format.small_files import RAFT_PAIR, STORE_PAIR, SmallFile
 
 
 def renew(disk: Disk, paths: Paths, token: bytes) -> None:
     """Give both directories a new token."""
-    previous_token = _read_tokens(disk, f"{paths.raft}/pair")[0]
+    previous_token = _read_tokens(disk, paths, RAFT_PAIR)[0]
     note = encode_note([token.hex(), previous_token])
-    write_durable(disk, f"{paths.store}/pair", note)
-    write_durable(disk, f"{paths.raft}/pair", note)
+    write_durable(disk, STORE_PAIR.path(paths), note)
+    write_durable(disk, RAFT_PAIR.path(paths), note)
 
 
 def is_copied(disk: Disk, paths: Paths) -> bool:
     """Return whether store/ comes from a different point in time than raft/. False if either has no token."""
-    raft_token = _read_tokens(disk, f"{paths.raft}/pair")[0]
-    store_tokens = _read_tokens(disk, f"{paths.store}/pair")
+    raft_token = _read_tokens(disk, paths, RAFT_PAIR)[0]
+    store_tokens = _read_tokens(disk, paths, STORE_PAIR)
     return bool(raft_token) and bool(store_tokens[0]) and raft_token not in store_tokens
 
 
-def _read_tokens(disk: Disk, path: str) -> list[str]:
+def _read_tokens(disk: Disk, paths: Paths, file: SmallFile[list[str]]) -> list[str]:
     """Return the current and the previous token. Both are empty if the file is missing or corrupt."""
-    try:
-        return decode_note(read_file(disk, path), path)
-    except FileNotFoundError, Corrupt:
-        return ["", ""]
+    return read_small_file(disk, paths, file) or ["", ""]

@@ -15,13 +15,14 @@ from functools import partial
 
 from neumann.config import Config, WalConfig
 from neumann.env import Disk
-from neumann.env.files import is_full, read_file, write_durable
+from neumann.env.files import is_full, read_small_file, write_durable
 from neumann.env.loggers import get_logger
 from neumann.errors import Corrupt, NeumannError
+from neumann.format import small_files
 from neumann.format.frame import Frame, FrameHeader, Kind
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
-from neumann.format.node_files import Skipped, decode_skipped, encode_skipped
+from neumann.format.node_files import Skipped, encode_skipped
 from neumann.node.replica.changes.recent_changes import RecentChanges, bytes_in_memory
 from neumann.node.replica.context import Context
 from neumann.node.replica.files.repair import Repair
@@ -40,11 +41,11 @@ def read_skipped(
     end = manifest.point.index
     nothing_known = Skipped("", end, end, b"")
     try:
-        saved = decode_skipped(read_file(disk, paths.skipped), paths.skipped)
-    except FileNotFoundError:
-        return nothing_known
+        saved = read_small_file(disk, paths, small_files.SKIPPED)
     except Corrupt as error:
         log.warning("watches cannot resume before index %d: %s", end, error.message)
+        return nothing_known
+    if saved is None:
         return nothing_known
 
     # Committed entries never change within a timeline, so a file that is ahead of the manifest is valid too.
