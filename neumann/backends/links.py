@@ -65,6 +65,12 @@ def is_same_directory(first: str, second: str) -> bool:
         return False
 
 
+def leads_out_of(directory: str, path: str) -> bool:
+    """Return whether a symbolic link takes `path` out of this directory."""
+    root = os.path.realpath(directory)
+    return os.path.commonpath([root, os.path.realpath(path)]) != root
+
+
 def _links_on_the_way(path: str) -> Iterator[_Link]:
     """Yield each link that is followed to resolve this path, including the links in other links' targets."""
     resolved = "/"

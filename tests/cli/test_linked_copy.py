@@ -6,7 +6,7 @@ import pytest
 
 import neumann.sync
 from neumann import Repository
-from neumann.errors import RefusedByState
+from neumann.errors import Corrupt, RefusedByState
 from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
@@ -41,3 +41,21 @@ def test_a_copy_that_has_kept_a_link_is_refused(admin, original, tmp_path, folde
     for path in (original, tmp_path / "alias", whole_copy):
         assert Repository(path).expire(confirm=True).confirmed
     assert Repository(original.rename(tmp_path / "moved")).expire(confirm=True).confirmed
+
+
+def test_a_corrupt_record_of_the_location_stops_deletion_only_behind_a_link(original, tmp_path):
+    """Bug: the copy then counted as an original, and deleted the backups of the real one."""
+    (original / "snapshots").symlink_to((original / "snapshots").rename(tmp_path / "second disk"))
+    (original / "records/cluster/info.json").write_bytes(b"{garbage")
+    copy = shutil.copytree(original, tmp_path / "copy", symlinks=True)
+    whole_copy = shutil.copytree(original, tmp_path / "whole copy")
+
+    with pytest.raises(Corrupt):
+        Repository(copy).delete("first", force=True)
+    assert len(Repository(original).list().backups) == 2
+
+    # A copy without a link needs no record, and the original is accepted once the record is deleted.
+    (original / "records/cluster/info.json").unlink()
+    for path in (whole_copy, original):
+        Repository(path).delete("first", force=True)
+        assert len(Repository(path).list().backups) == 1
