@@ -80,7 +80,7 @@ class Months:
         base = self.cluster.manifest.snapshot_id
         copy_tree(disk, f"{self.cluster.paths.snapshots}/{base}", f"{self.path}/snapshots/{base}")
 
-    def same_rows(self, old: str) -> upload.SourceSnapshotSnapshot:
+    def same_rows(self, old: str) -> upload.SourceSnapshot:
         """Return a new snapshot to upload, with the table files of `old`, as if no row had changed since."""
         cluster, disk = self.cluster, RealDisk()
         cluster.seal()
@@ -88,7 +88,7 @@ class Months:
         published = f"{cluster.paths.snapshots}/{old}"
         manifest = manifest_format.decode(read_file(disk, f"{published}/manifest"), published)
         manifest = manifest._replace(point=LogPoint(*cluster.log.last), time_ns=cluster.now_ns)
-        return upload.SourceSnapshotSnapshot(manifest_format.encode(manifest), _DirectoryFiles(published))
+        return upload.SourceSnapshot(manifest_format.encode(manifest), _DirectoryFiles(published))
 
     def repository(self, location: Path | str = "") -> RepositoryFiles:
         """Open the repository, or the one at `location`, as another process would."""
