@@ -18,11 +18,12 @@ from neumann.errors import NeumannError, RefusedByState, Unavailable, WrongHisto
 from tests.embedded.driving import hide_command_line, run_program
 from tests.support.overlap import frozen_with_unsent_writes
 from tests.support.pages import DOCS, blocks
+from tests.support.site import pattern
 
 pytestmark = pytest.mark.integration
 
 PAGE = DOCS / "guides/embedded-runbook.md"
-PREAMBLE, *PROCEDURES = blocks(PAGE)
+PREAMBLE, *PROCEDURES = (block for block in blocks(PAGE) if block.language == "python")
 BEFORE_MIGRATION = {"old": 1}
 ALL_ROWS = {**BEFORE_MIGRATION, "migrated": 2}
 
@@ -51,6 +52,12 @@ def flip_a_bit(path: Path) -> None:
     data[len(data) // 2] ^= 1
     path.unlink()
     path.write_bytes(data)
+
+
+def assert_shown(section: str, error: NeumannError) -> None:
+    """Assert that the section shows an excerpt of this error."""
+    [shown] = [block.text for block in blocks(PAGE) if (block.section, block.language) == (section, "text")]
+    assert pattern(shown).fullmatch(f"{error}\n")
 
 
 def lose_disk() -> Outcome:
@@ -104,6 +111,7 @@ def corrupt_end_of_log() -> Outcome:
 
     with pytest.raises(NeumannError) as refused:
         application()
+    assert_shown("The end of the log is lost", refused.value)
     [index] = re.findall(r"until_index=(\d+), make_latest=True", refused.value.remedy)
     return Outcome(ALL_ROWS, {"INDEX": int(index)})
 
@@ -120,6 +128,7 @@ def overlap() -> Outcome:
 
     with pytest.raises(WrongHistory) as conflict:
         application()
+    assert_shown("Two instances overlapped", conflict.value)
     assert "timeline_retire" in conflict.value.remedy
     return Outcome({**ALL_ROWS, "kept": 3}, {"TIMELINE": min(conflict.value.detail["timelines"])})
 

@@ -49,9 +49,7 @@ def site(tmp_path):
 def test_the_procedure_frees_the_space_of_deleted_rows(site):
     cluster = site.cluster
     peers = {node.id: node.address for node in cluster.members}
-    settings_block, freeing_block, ending_block = (
-        block for block in blocks(site.page) if block.section == SECTION
-    )
+    settings_block, *freeing_blocks, ending_block = (b for b in blocks(site.page) if b.section == SECTION)
     lowered = tomllib.loads(settings_block.text)
     assert [key for keys in lowered.values() for key in keys] == ["disk_free_bytes_min"]
 
@@ -77,11 +75,12 @@ def test_the_procedure_frees_the_space_of_deleted_rows(site):
             db.delete("events", "2023-01/0/0")
 
         # Follow the runbook: free space with the lowered reserve, and end with the default one.
-        for sections, block in ((lowered, freeing_block), ({}, ending_block)):
+        for sections, steps in ((lowered, freeing_blocks), ({}, [ending_block])):
             for node in cluster.members:
                 node.write_config(peers, ONE_LEADER | sections)
-            for typed in dialogue(block):
-                site.type(typed, block.line)
+            for block in steps:
+                for typed in dialogue(block):
+                    site.type(typed, block.line)
 
         # Writes succeed again, and the space is really free.
         db.put("events", "2024-02", "new")

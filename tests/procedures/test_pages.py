@@ -15,7 +15,7 @@ EXECUTED = {
     "guides/applications.md": {"console", "python"},  # tests/embedded/test_applications_page.py
     "guides/backup-and-restore.md": {"console", "toml"},  # test_backup_page.py
     "guides/embedding.md": {"console", "python"},  # tests/embedded/test_{embedding_page,cluster_life}.py
-    "guides/monitoring.md": {"console", "python"},  # test_operations_pages.py, tests/embedded/test_pages.py
+    "guides/monitoring.md": {"console"},  # test_operations_pages.py
     "guides/security.md": {"console"},  # test_operations_pages.py
     "guides/sizing.md": {"console"},  # test_operations_pages.py
     "guides/without-a-volume.md": {"console", "python", "sh"},  # tests/embedded/test_applications_page.py

@@ -24,10 +24,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.timeout(400)]
 
 PAGE = DOCS / "guides/old-disk-images.md"
 RUNBOOK_SECTION = "Machines were rolled back"  # Remedies name it, and it leads to the page.
-COMPARE, RESTORE, KEEP = blocks(PAGE)
+*COMPARE, RESTORE, KEEP, CARRY_OVER = (block for block in blocks(PAGE) if block.language == "console")
 END_OF_DIFF = "restored.jsonl)"
-CARRY_OVER = re.findall(r"`([^`\n]* rows\.jsonl[^`\n]*)`", PAGE.read_text())
-"""The commands in the page's prose that import chosen differences."""
 
 
 class Rollback(Site):
@@ -102,26 +100,27 @@ class Rollback(Site):
         self.put_expiring("since")
         self.first.must_request("POST", "/admin/snapshot")
 
-    def follow(self, block):
-        """Run the block on the machines that exist, and return the output of its last command."""
+    def follow(self, *steps):
+        """Run the blocks on the machines that exist, and return the output of the last command."""
         ids = {member.id for member in self.cluster.members}
-        for typed in dialogue(block):
-            output = self.type(typed._replace(machines=sorted(ids.intersection(typed.machines))), block.line)
-            self.cluster.wait_serving()
+        for block in steps:
+            for typed in dialogue(block):
+                machines = sorted(ids.intersection(typed.machines))
+                output = self.type(typed._replace(machines=machines), block.line)
+                self.cluster.wait_serving()
         assert not self.problems, "\n\n".join(self.problems)
         return output
 
     def compare(self):
         """Return each differing key with its sign in the diff: "<" for the cluster, ">" for the archive."""
-        self.differences = [line for line in self.follow(COMPARE).splitlines() if line[0] in "<>"]
+        self.differences = [line for line in self.follow(*COMPARE).splitlines() if line[0] in "<>"]
         return {re.search(r'"key": "(.*?)"', line)[1]: line[0] for line in self.differences}
 
     def carry_over(self, sign):
         """Import the differences that have this sign, as the page describes."""
         chosen = [line for line in self.differences if line[0] == sign]
         (self.root / "n1/tmp/chosen.txt").write_text("\n".join(chosen))
-        for command in CARRY_OVER:
-            self.run(command)
+        self.follow(CARRY_OVER)
 
     def run(self, command):
         """Run a command on n1 that must succeed, and return its output."""

@@ -64,7 +64,7 @@ def follow(site: Site, page: Path, section: str, examples: Mapping[str, str] | N
             command = command.replace(example, value)
 
         for machine in typed.machines:
-            if typed.printed.startswith("DOWN"):
+            if re.match(r"(cluster: +)?DOWN", typed.printed):
                 assert not site.succeeds(machine, command), f"{machine}$ {command} succeeds"
             else:
                 outputs.append(site.run(machine, command))
