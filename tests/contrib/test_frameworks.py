@@ -26,6 +26,10 @@ from neumann.contrib.apscheduler import NeumannJobStore, NeumannScheduler
 from neumann.env.clock import RealClock
 from neumann.errors import Paused
 from neumann.format.times import NS_PER_S
+from tests.embedded.web_instance import Instance
+from tests.procedures.readme import dialogue
+from tests.support import programs
+from tests.support.cluster import must
 from tests.support.pages import DOCS, blocks
 from tests.support.polling import wait_until
 from tests.support.repositories import created
@@ -282,6 +286,7 @@ def run_program(program, directory):
 @pytest.mark.release
 def test_a_session_outlives_its_process(tmp_path):
     setup = f"""{GUIDE_BLOCKS["# settings.py"]}
+{GUIDE_BLOCKS["# settings.py, for sessions"]}
 from django.conf import settings
 settings.configure(CACHES=CACHES, SESSION_ENGINE=SESSION_ENGINE, SECRET_KEY="test")
 from django.contrib.sessions.backends.cache import SessionStore
@@ -294,11 +299,27 @@ from django.contrib.sessions.backends.cache import SessionStore
 
 
 @pytest.mark.release
-def test_the_leader_runs_the_job(tmp_path):
-    _, shown_output = GUIDE_BLOCKS["$ python worker.py"].splitlines()
-    (tmp_path / "scheduling.py").write_text(GUIDE_BLOCKS["# scheduling.py"])
+def test_a_web_service_runs_its_job_and_stops_without_an_error(tmp_path, capfd):
+    programs.require("curl")
+    for name in ("scheduling.py", "leading.py", "gunicorn.conf.py", "app.py"):
+        (tmp_path / name).write_text(GUIDE_BLOCKS[f"# {name}"])
+    [session] = [text for first_line, text in GUIDE_BLOCKS.items() if first_line.startswith("$ curl")]
+    order, read = dialogue(session)
+    command = "gunicorn app:app --workers 2 --bind 127.0.0.1:{port}"
 
-    assert run_program(GUIDE_BLOCKS["# worker.py"], tmp_path) == shown_output
+    with Instance(tmp_path / "data", command, {"HOME": str(tmp_path)}) as app:
+
+        def prints_as_shown(curl):
+            return must(["bash", "-c", curl.command.replace(":8000", f":{app.port}")]) == curl.output
+
+        app.start()
+        wait_until(lambda: app.request("GET", "/reports") == {}, "it serves", 120)
+        assert prints_as_shown(order)
+        wait_until(lambda: prints_as_shown(read), "the job has run", 60)
+        app.stop()
+        app.wait()
+
+    assert "Traceback" not in capfd.readouterr().err
 
 
 @pytest.mark.parametrize("fault", ["removed", "outage"])
@@ -333,6 +354,19 @@ def test_the_scheduler_survives_a_run_that_it_cannot_record(tmp_path, fault):
         scheduler.add_job(has_run.set, jobstore="other")
         assert has_run.wait(60)
         scheduler.shutdown()
+
+
+def test_the_shutdown_of_a_paused_scheduler_leaves_a_due_job_due(tmp_path):
+    """Bug: with an older APScheduler, such as 3.11.0, it recorded a run that had not happened."""
+    due = datetime.now(UTC)
+    with neumann.sync.open(tmp_path) as db:
+        scheduler = NeumannScheduler(jobstores={"default": NeumannJobStore(db)})
+        scheduler.start(paused=True)
+        scheduler.add_job(int, "interval", days=1, next_run_time=due)
+
+        scheduler.shutdown()
+
+        assert NeumannJobStore(db).get_next_run_time() == due
 
 
 @pytest.mark.parametrize("job_id", [None, 1.5])
