@@ -171,11 +171,42 @@ def test_a_versioned_bucket_survives_the_deletion_of_every_object(run_block, tmp
     }
     for name, value in remote.items():
         monkeypatch.setenv(f"RCLONE_CONFIG_REMOTE_{name}", value)
-    monkeypatch.setenv("NEUMANN_NODE__ID", "embedded")
-    monkeypatch.setenv("NEUMANN_NODE__DATA_DIR", str(tmp_path / "restored"))
     run_block("rclone", [("2024-01-15T10:00:00Z", before)])
-    with neumann.sync.open(tmp_path / "restored") as db:
-        assert db.get("cities", "berlin").value == "DE"
+
+    # A new machine restores the copy, and backs up to another location.
+    for key in ("LISTEN", "ADMIN_LISTEN"):  # These would override the node's own addresses.
+        monkeypatch.delenv(f"NEUMANN_NODE__{key}")
+    new_location = "s3://backups/recovered"
+    with Cluster(tmp_path, ["m1"], {"backup": {"protect": new_location}}) as cluster:
+        monkeypatch.setenv("NEUMANN_CONFIG", str(cluster["m1"].config))
+        run_block("restore --repo /mnt/rescued", [("$ systemctl stop neumann\n", "")])
+
+        before_start, after_start = block_with("new-backups").split("$ systemctl start neumann\n")
+        without_start = "$ systemctl start neumann\n", ""
+        run_block(
+            "new-backups", [without_start, (after_start, ""), ("s3://new-backups/neumann", new_location)]
+        )
+        cluster.start()
+        run_block("new-backups", [without_start, (before_start, "")])
+
+        assert cluster["m1"].must_request("GET", "/kv/cities/berlin") == "DE"
+
+
+@pytest.mark.release
+def test_object_lock_is_turned_on_and_extended(run_block, tmp_path, monkeypatch):
+    programs.require("aws", "jq")
+    (tmp_path / "minio").mkdir()
+    with remotes.minio(tmp_path / "minio") as minio:
+        for name, value in minio.environ.items():
+            monkeypatch.setenv(name, value)
+        table = {"Bucket": remotes.BUCKET, "Key": "neumann/tables/old"}
+        minio.client().put_object(**table, Body=b"rows")
+
+        run_block("put-object-lock-configuration")
+        endpoint = minio.environ["AWS_ENDPOINT_URL"]
+        run_block("$ deploy/s3/extend-locks", [("extend-locks", f"extend-locks --endpoint-url {endpoint}")])
+
+        assert minio.client().get_object_retention(**table)["Retention"]["Mode"] == "COMPLIANCE"
 
 
 @pytest.mark.release
@@ -195,9 +226,10 @@ def test_the_lifecycle_rule_is_added_to_the_existing_ones(run_block):
 
     # The second run must not add the rule again.
     for _ in range(2):
-        run_block("put-bucket-versioning")
+        run_block("put-bucket-lifecycle-configuration")
         rules = client.get_bucket_lifecycle_configuration(Bucket=remotes.BUCKET)["Rules"]
         assert sorted(rules, key=lambda rule: rule["ID"]) == [existing_rule, shipped_rule]
+    run_block("NoncurrentDays")
 
 
 @pytest.mark.parametrize(
