@@ -59,3 +59,16 @@ def test_a_corrupt_record_of_the_location_stops_deletion_only_behind_a_link(orig
     for path in (whole_copy, original):
         Repository(path).delete("first", force=True)
         assert len(Repository(path).list().backups) == 1
+
+
+def test_behind_a_link_the_advice_for_a_corrupt_configuration_keeps_its_limits(original, tmp_path):
+    """Bug: it advised only to delete the record, after which `expire` applied the default limits."""
+    (original / "snapshots").symlink_to((original / "snapshots").rename(tmp_path / "second disk"))
+    (original / "records/cluster/config.json").write_bytes(b"{garbage")
+
+    with pytest.raises(Corrupt) as refusal:
+        Repository(original).expire(confirm=True)
+    with pytest.raises(Corrupt) as dry_run:
+        Repository(original).expire()
+
+    assert dry_run.value.remedy in refusal.value.remedy

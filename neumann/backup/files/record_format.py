@@ -13,6 +13,10 @@ from neumann.format.checksum import crc32c
 from neumann.remedy import shell_word
 
 DELETE_RECORD_ADVICE = "delete it, which loses what it records, such as a pin; a restore does not need it"
+CONFIG_REMEDY = (
+    "make that file readable, or replace it from a copy; or delete it, and pass the limits to expire"
+)
+"""The advice for a damaged `cluster/config`, without which `expire` applies the default limits."""
 
 
 def encode_record(label: str, body: Mapping[str, object]) -> bytes:
