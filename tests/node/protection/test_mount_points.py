@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 
 from neumann.backends import creation_mark
+from neumann.backup.files.records import CONFIG
 from neumann.format.names import CREATED
 from tests.node.protection.simulated import is_protected, simulated
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend, Storage
@@ -71,6 +72,23 @@ async def test_a_mark_on_the_mount_point_does_not_hide_an_unmount(cluster, resta
 
     storage.objects = volume
     await assert_protected(cluster)
+
+
+@simulated
+async def test_new_retention_limits_wait_for_the_volume(cluster):
+    """Bug: until the next probe had noticed an unmount, the leader recorded them in the mount point."""
+    storage = await cluster.start(FILE_SYSTEM)
+    host = cluster.world.leader()
+    config = replace(host.config, backup=replace(host.config.backup, keep_full_days=99))
+
+    volume, storage.objects = storage.objects, {}
+    host.process.run(host.node.take_config, config)
+    await asyncio.sleep(NOTICE_S)
+    assert not storage.objects
+
+    storage.objects = volume
+    await asyncio.sleep(NOTICE_S)
+    assert cluster.repository().get(CONFIG)["backup"]["keep_full_days"] == 99
 
 
 @simulated
