@@ -117,6 +117,20 @@ def test_a_failed_action_says_what_and_when_and_ends_with_a_new_backup(browser, 
     wait_for_poll(browser)
     assert texts(browser, "#done") == [failure]
 
+    # Bug: an older backup passed for a success. A new leader reports one if the last attempt has failed.
+    browser.run(
+        """const parse = (window.realParse = JSON.parse);
+        JSON.parse = (...parameters) => {
+          const result = parse(...parameters);
+          const older = { backup: "1-1", time: "2020-01-01T00:00:00Z" };
+          if (result?.protection) result.protection.last_backup = older;
+          return result;
+        }"""
+    )
+    wait_for_poll(browser)
+    assert texts(browser, "#done") == [failure]
+    browser.run("JSON.parse = realParse")
+
     write_and_archive(member)
     member.must_admin("backup")
     browser.wait("!done.className && done.innerText.endsWith(' is complete')")
