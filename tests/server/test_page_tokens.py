@@ -5,6 +5,7 @@ import re
 import signal
 from contextlib import suppress
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -94,6 +95,12 @@ def test_the_role_of_the_token_limits_the_console(browser, tmp_path):
         browser.wait("snapshot.checkVisibility()")
         browser.click("#snapshot")
         browser.wait("done.className == 'trouble' && !main.hidden")
+
+        # Bug: each poll checked the role by listing the tables, which costs a seek for each of them.
+        browser.run("performance.clearResourceTimings()")
+        browser.wait("performance.getEntriesByName(`${origin}/metrics`).length >= 3")
+        paths = browser.run("return performance.getEntriesByType('resource').map(({ name }) => name)")
+        assert "/kv" not in [urlsplit(path).path for path in paths]
 
         # Bug: the rows stayed on the page after the token's role was lowered.
         browser.click("a[href^='#data']")

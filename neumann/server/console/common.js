@@ -14,7 +14,7 @@ const INVISIBLE = /[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]/g;
 const SQL_DRAFT = "neumann-sql"; // the key in sessionStorage under which data.js keeps the typed query
 // The paths that return rows or past changes, each with a cheap request that needs the same role.
 const ROLE_CHECKS = [
-  [/^\/(kv|query)/, "/kv?stale=true"],
+  [/^\/(kv|query)/, "/kv/-?stale=true&keys_only=true&limit=1"], // the table need not exist
   [/^\/admin\/changes/, "/admin/changes/progress"],
 ];
 
