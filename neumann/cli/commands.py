@@ -30,9 +30,9 @@ COMPLETION_VARIABLE = "_NEUMANN_ADMIN_COMPLETE"
 _HELP_ALL = "neumann.help_all"
 """The key in click's `ctx.meta` that selects the long help."""
 
-_RUNBOOK_NOTE = """\
-The runbook also uses cluster-status, cluster-info, stats, pause-writes,
-resume-writes, verify-checksums, wal-replay and init-cluster.
+_STANDARD_TOOLS_NOTE = """\
+Backups with your own tools also use cluster-status, cluster-info, stats,
+pause-writes, resume-writes, verify-checksums, wal-replay and init-cluster.
 """
 
 _SYNONYMS = {
@@ -93,7 +93,8 @@ class _CommandGroup(click.Group):
         with formatter.section("Common commands"):
             formatter.write_dl(list(COMMON.items()))
         formatter.write(
-            f"\n{_RUNBOOK_NOTE}{PROGRAM} --help-all lists all commands. COMMAND --help explains one.\n"
+            f"\n{_STANDARD_TOOLS_NOTE}"
+            f"{PROGRAM} --help-all lists all commands. COMMAND --help explains one.\n"
         )
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
