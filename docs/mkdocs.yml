@@ -19,7 +19,8 @@ nav:
       - Applications:
           - guides/applications.md
           - guides/without-a-volume.md
-          - guides/frameworks.md
+          - guides/django.md
+          - guides/apscheduler.md
           - guides/http.md
       - Backups:
           - guides/backup-and-restore.md
@@ -53,6 +54,7 @@ nav:
           - reference/errors.md
           - Edge cases:
               - reference/edge-cases/index.md
+              - reference/edge-cases/concepts.md
               - reference/edge-cases/clients.md
               - reference/edge-cases/rows.md
               - reference/edge-cases/sql.md

@@ -93,8 +93,7 @@ class _CommandGroup(click.Group):
         with formatter.section("Common commands"):
             formatter.write_dl(list(COMMON.items()))
         formatter.write(
-            f"\n{_STANDARD_TOOLS_NOTE}"
-            f"{PROGRAM} --help-all lists all commands. COMMAND --help explains one.\n"
+            f"\n{_STANDARD_TOOLS_NOTE}{PROGRAM} --help-all lists all commands. COMMAND --help explains one.\n"
         )
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

@@ -1,4 +1,4 @@
-"""The cache backend for Django, the job store for APScheduler, and the programs in docs/guides/frameworks.md.
+"""The cache backend for Django, the job store for APScheduler, and the programs in their guides.
 
 Several schedulers can share one job store. Only the leader runs jobs, but any of them can change one. `int`
 and `print` serve as jobs whose effect does not matter.
@@ -34,8 +34,9 @@ from tests.support.pages import DOCS, blocks
 from tests.support.polling import wait_until
 from tests.support.repositories import created
 
-GUIDE_BLOCKS = {block.text.partition("\n")[0]: block.text for block in blocks(DOCS / "guides/frameworks.md")}
-"""The blocks of the guide, by their first lines."""
+GUIDES = DOCS / "guides/django.md", DOCS / "guides/apscheduler.md"
+GUIDE_BLOCKS = {block.text.partition("\n")[0]: block.text for guide in GUIDES for block in blocks(guide)}
+"""The blocks of the guides, by their first lines."""
 LATER = datetime(2999, 1, 1, tzinfo=UTC)
 TOO_LARGE = bytes(2**20 + 1)
 
@@ -304,7 +305,7 @@ def test_a_web_service_runs_its_job_and_stops_without_an_error(tmp_path, capfd):
     for name in ("scheduling.py", "leading.py", "gunicorn.conf.py", "app.py"):
         (tmp_path / name).write_text(GUIDE_BLOCKS[f"# {name}"])
     [session] = [text for first_line, text in GUIDE_BLOCKS.items() if first_line.startswith("$ curl")]
-    order, read = dialogue(session)
+    list_jobs, order, read = dialogue(session)
     command = "gunicorn app:app --workers 2 --bind 127.0.0.1:{port}"
 
     with Instance(tmp_path / "data", command, {"HOME": str(tmp_path)}) as app:
@@ -314,6 +315,7 @@ def test_a_web_service_runs_its_job_and_stops_without_an_error(tmp_path, capfd):
 
         app.start()
         wait_until(lambda: app.request("GET", "/reports") == {}, "it serves", 120)
+        assert prints_as_shown(list_jobs)
         assert prints_as_shown(order)
         wait_until(lambda: prints_as_shown(read), "the job has run", 60)
         app.stop()

@@ -20,7 +20,7 @@ EXECUTED = {
     "guides/sizing.md": {"console"},  # test_operations_pages.py
     "guides/without-a-volume.md": {"console", "python", "sh"},  # tests/embedded/test_applications_page.py
     "reference/edge-cases/embedding.md": {"python"},  # tests/embedded/test_applications_page.py
-    "guides/frameworks.md": {"console", "python"},  # tests/contrib/test_frameworks.py
+    "guides/apscheduler.md": {"console", "python"},  # tests/contrib/test_frameworks.py
     "guides/http.md": {"console", "haproxy", "js", "nginx"},  # test_http_page.py, test_balancers.py
     "guides/import-and-export.md": {"console", "python"},  # test_import_page.py, embedded/test_projects.py
     "guides/standard-tools.md": {"bash", "console", "toml"},  # test_standard_tools_page.py
