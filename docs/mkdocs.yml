@@ -19,6 +19,7 @@ nav:
       - Applications:
           - guides/applications.md
           - guides/without-a-volume.md
+          - guides/rolling-deployments.md
           - guides/django.md
           - guides/apscheduler.md
           - guides/http.md
@@ -26,6 +27,10 @@ nav:
           - guides/backup-and-restore.md
           - guides/undo.md
           - guides/repositories.md
+          - guides/encryption.md
+          - guides/second-site.md
+          - guides/staging.md
+          - guides/backups-in-python.md
           - guides/ransomware.md
           - guides/standard-tools.md
           - guides/import-and-export.md

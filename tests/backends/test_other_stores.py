@@ -1,4 +1,4 @@
-"""The S3 backend works with SeaweedFS and rclone, which the repositories guide lists as tested.
+"""The S3 backend works with SeaweedFS and rclone, which the manual lists as tested.
 
 Each test runs against both servers. conda-forge has them as `seaweedfs` and `rclone`.
 """

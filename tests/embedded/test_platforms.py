@@ -1,4 +1,4 @@
-"""The example services outlast the sequences of the platforms in docs/guides/without-a-volume.md.
+"""The example services outlast the sequences of the platforms in docs/guides/rolling-deployments.md.
 
 `Platform` (rollout.py) plays them in real time. test_rollout.py has the plain sequence of Kubernetes.
 """

@@ -1,7 +1,7 @@
-"""Runs the commands of docs/guides/backup-and-restore.md, on one node and a staging machine.
+"""Runs the commands of backup-and-restore.md, staging.md and second-site.md, on three nodes and a fourth.
 
 A `Site` simulates the page's machines. `site.section` runs the commands of one section, and collects output
-that differs from the page in `site.problems`. test_pycon.py runs the Python examples.
+that differs from the page in `site.problems`.
 """
 
 import tomllib
@@ -16,6 +16,7 @@ from tests.support.site import Site
 pytestmark = pytest.mark.release("procedures")
 
 PAGE = DOCS / "guides/backup-and-restore.md"
+FURTHER_PAGES = DOCS / "guides/staging.md", DOCS / "guides/second-site.md"
 
 
 def only_block(language):
@@ -33,24 +34,28 @@ def wait_protected(cluster):
 def test_the_commands(tmp_path):
     config = tomllib.loads(only_block("toml").replace("/mnt/backup", f"{tmp_path}/backup/backups/neumann"))
     site = Site(tmp_path, PAGE, config)
-    site.cluster = Cluster(tmp_path, ["n1"], config)
     site.new_cluster = Cluster(tmp_path, ["m1"])  # the staging machine
-    headings = [block.section for block in blocks(PAGE) if block.language == "console"]
+    sections = [
+        (page, block.section)
+        for page in (PAGE, *FURTHER_PAGES)
+        for block in blocks(page)
+        if block.language == "console"
+    ]
     try:
         created(site.repository)
         site.cluster.start("--bootstrap")
         site.put("berlin", 1)
         site.put("rome", 1)  # The page shows a count of several rows.
 
-        # Run each section once, in the order of the page.
-        for section in dict.fromkeys(headings):
+        # Run each section once, in the order of the pages.
+        for page, section in dict.fromkeys(sections):
             wait_protected(site.cluster)
             if section == "Restore":
                 site.put("berlin", 2)
                 site.cluster["n1"].must_request("POST", "/admin/archive/flush")  # The dry run shows it.
-            site.section(section)
+            site.section(section, page)
 
-        # Both machines end with the rows from before the second write to berlin.
+        # Both clusters end with the rows from before the second write to berlin.
         for cluster in (site.cluster, site.new_cluster):
             cluster.wait_serving()
             rows = cluster.members[0].must_request("GET", "/kv/cities")["rows"]

@@ -14,6 +14,8 @@ pytestmark = pytest.mark.integration
 EXECUTED = {
     "guides/applications.md": {"console", "python"},  # tests/embedded/test_applications_page.py
     "guides/backup-and-restore.md": {"console", "toml"},  # test_backup_page.py
+    "guides/second-site.md": {"console"},  # test_backup_page.py
+    "guides/staging.md": {"console"},  # test_backup_page.py
     "guides/embedding.md": {"console", "python"},  # tests/embedded/test_{embedding_page,cluster_life}.py
     "guides/monitoring.md": {"console"},  # test_operations_pages.py
     "guides/security.md": {"console"},  # test_operations_pages.py
@@ -25,6 +27,7 @@ EXECUTED = {
     "guides/import-and-export.md": {"console", "python"},  # test_import_page.py, embedded/test_projects.py
     "guides/standard-tools.md": {"bash", "console", "toml"},  # test_standard_tools_page.py
     "guides/repositories.md": {"console", "python", "sh", "toml"},  # test_repositories_page.py
+    "guides/encryption.md": {"console", "python", "toml"},  # test_repositories_page.py
     "guides/ransomware.md": {"console", "sh"},  # test_repositories_page.py
     "guides/undo.md": {"console", "python"},  # test_undo_page.py
     "runbook.md": {"console", "python", "toml"},  # test_runbook_page.py, test_full_disk.py

@@ -1,4 +1,4 @@
-"""Runs the blocks of docs/guides/repositories.md and ransomware.md against an S3 server on loopback.
+"""Runs the blocks of repositories.md, encryption.md and ransomware.md against an S3 server on loopback.
 
 They cover the set-up of S3 and ssh, a versioned bucket, a lifecycle rule, and encryption.
 """
@@ -27,12 +27,12 @@ from tests.support.site import pattern
 pytestmark = pytest.mark.integration
 
 PAGE = DOCS / "guides/repositories.md"
-RANSOMWARE_PAGE = DOCS / "guides/ransomware.md"
+PAGES = PAGE, DOCS / "guides/encryption.md", DOCS / "guides/ransomware.md"
 
 
 def block_with(word):
-    """Return the text of the only block of the two pages that contains `word`."""
-    [text] = [block.text for block in (*blocks(PAGE), *blocks(RANSOMWARE_PAGE)) if word in block.text]
+    """Return the text of the only block of the three pages that contains `word`."""
+    [text] = [block.text for page in PAGES for block in blocks(page) if word in block.text]
     return text
 
 
@@ -94,6 +94,7 @@ def set_up_s3(run_block, tmp_path, monkeypatch):
     programs.require("aws")
     must(["env", "-C", tmp_path, *remotes.aws_command(), "s3", "rb", f"s3://{remotes.BUCKET}"])
     run_block("s3 mb")
+    assert block_with("ListTheBucket") == (DOCS.parent / "deploy/s3/policy.json").read_text()
 
     exports = block_with("export ").replace("https://s3.example.com", os.environ["AWS_ENDPOINT_URL"])
     for line in must(["bash", "-ec", f"{exports}env | grep ^AWS_"]).splitlines():
@@ -105,7 +106,7 @@ def set_up_s3(run_block, tmp_path, monkeypatch):
 def test_an_embedded_store_is_set_up_on_s3(run_block, tmp_path, monkeypatch):
     set_up_s3(run_block, tmp_path, monkeypatch)
 
-    run_block("neumann.sync.open")
+    run_block('protect="s3://backups/neumann") as db')
 
     run_block("get cities berlin")  # It must print the program's row.
 
@@ -115,7 +116,7 @@ def test_a_server_is_set_up_on_s3(run_block, tmp_path, monkeypatch):
     for key in ("LISTEN", "ADMIN_LISTEN"):  # These would override the node's own addresses.
         monkeypatch.delenv(f"NEUMANN_NODE__{key}")
     set_up_s3(run_block, tmp_path, monkeypatch)
-    [config] = [block.text for block in blocks(PAGE) if (block.section, block.language) == ("S3", "toml")]
+    [config] = [block.text for block in blocks(PAGE) if block.language == "toml"]
 
     with Cluster(tmp_path, ["n1"], tomllib.loads(config)) as cluster:
         cluster.start("--bootstrap")
@@ -134,11 +135,31 @@ def test_a_repository_is_created_over_ssh(run_block, tmp_path, monkeypatch):
 
 
 @pytest.mark.release("procedures")
+def test_a_repository_is_created_in_a_directory(run_block, tmp_path):
+    run_block("repo-create --repo /mnt/backup")
+
+    assert any((tmp_path / "backup").iterdir())
+
+
+@pytest.mark.release("procedures")
+def test_an_embedded_store_encrypts_its_backups(run_block, tmp_path):
+    location = created("s3://backups/neumann")
+    (tmp_path / "etc").mkdir()
+
+    run_block("key_create")
+    run_block("encryption_key_file=key_file")
+
+    repository = neumann.Repository(location, encryption_key_file=tmp_path / "etc/backup.key")
+    with repository.open_at(until="latest") as restored:
+        assert restored.get("cities", "berlin").value == {"country": "DE"}
+
+
+@pytest.mark.release("procedures")
 def test_the_key_is_changed(run_block, tmp_path):
     location = "s3://backups/neumann"
     (tmp_path / "etc").mkdir()
     run_block("key-create /etc")
-    run_block("encryption_key_file = ")
+    run_block('encryption_key_file = "')
     old_key = tmp_path / "etc/backup.key"
     with neumann.sync.open(tmp_path / "data", protect=created(location), encryption_key_file=old_key) as db:
         db.put("cities", "berlin", "DE")
@@ -240,7 +261,7 @@ def test_a_plain_repository_gets_an_encrypted_copy(run_block, tmp_path, creation
     (tmp_path / "etc").mkdir()
 
     run_block(creation)
-    run_block("encryption_key_file = ")
+    run_block('encryption_key_file = "')
     run_block(conversion, [("s3://offsite/", "s3://backups/")])
 
     copy = neumann.Repository("s3://backups/neumann", encryption_key_file=tmp_path / "etc/backup.key")

@@ -16,7 +16,7 @@ from tests.support.polling import wait_until
 from tests.support.site import PageCommand, dialogue
 
 RUNBOOK = DOCS / "runbook.md"
-BACKUP = DOCS / "guides/backup-and-restore.md"
+SECOND_SITE = DOCS / "guides/second-site.md"
 DEPLOY = DOCS / "guides/deploy.md"
 MONITORING = DOCS / "guides/monitoring.md"
 TOOLS = DOCS / "guides/standard-tools.md"

@@ -8,7 +8,7 @@ import shutil
 
 from tests.campaigns.hosts import manual
 from tests.campaigns.hosts.machines import HOME
-from tests.campaigns.hosts.manual import BACKUP, DEPLOY, EXAMPLE_TIME, MONITORING, RUNBOOK, TOOLS
+from tests.campaigns.hosts.manual import DEPLOY, EXAMPLE_TIME, MONITORING, RUNBOOK, SECOND_SITE, TOOLS
 from tests.campaigns.hosts.network import NODES
 from tests.campaigns.hosts.site import NEW_CLUSTER, Site, installed
 
@@ -76,7 +76,14 @@ def scene_timers(site: Site) -> None:
         shutil.copy(unit, site.file("backup", "/etc/systemd/system"))
     shutil.copytree(HOME / "deploy/periodic", site.file("backup", "/usr/local/lib/neumann"))
     site.run("backup", manual.inline(MONITORING, "install -d"))
-    manual.follow(site, BACKUP, "A second site")
+    sections = (
+        "Make the copy",
+        "Check the copy",
+        "Delete old backups from the copy",
+        "Backups without the log",
+    )
+    for section in sections:
+        manual.follow(site, SECOND_SITE, section)
 
     # The next copy must add these rows.
     site.fill("b")
