@@ -41,6 +41,8 @@ nav:
           - guides/security.md
           - guides/monitoring.md
           - guides/upgrade.md
+          - guides/embedded-runbook.md
+          - guides/old-disk-images.md
       - Runbook: runbook.md
       - Reference:
           - Python API:
