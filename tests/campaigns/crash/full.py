@@ -16,7 +16,7 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from neumann.errors import DiskFull, NeumannError, OutcomeUnknown, StorageFailed, Unavailable
-from tests.campaigns.crash.runs import new_world, play_run, witness
+from tests.campaigns.crash.runs import new_world, play_run
 from tests.campaigns.crash.witness import LIMIT_S, Witness
 from tests.sim.checkers.violation import Violation, require
 from tests.sim.inode import Write
@@ -178,7 +178,13 @@ class FullDisk(Witness):
 
 @cache
 def _changes(name: str, seed: int) -> tuple[Change, ...]:
-    return tuple(witness(name, seed).changes)
+    """Return the changes of a run whose disk is never full.
+
+    A plain `Witness` would not do: its callers retry in another way, so its changes can have other numbers.
+    """
+    world = new_world(FullDisk, name, seed)
+    play_run(name, world)
+    return tuple(world.changes)
 
 
 def points(name: str, seed: int = 1, *, in_place: bool = False) -> Iterator[Point]:
