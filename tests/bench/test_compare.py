@@ -68,7 +68,7 @@ def test_a_benchmark_that_fails_loses_no_other(tmp_path: Path, failure: Exceptio
         raise Missing("golang-go")
 
     file = tmp_path / "out.json"
-    report = Report(file)
+    report = Report(file, machine={})
     stage = Stage(tmp_path)
 
     report.run("a", lambda _: Result("a", "rate", "etcd", ({OURS: figures(1)},)), stage)

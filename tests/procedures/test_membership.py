@@ -157,7 +157,7 @@ def test_two_empty_disks_of_three_begin_no_other_cluster_and_join_the_one_that_i
     refused = empty.admin("init-cluster", "--bootstrap", "--yes")
     assert refused.code == EXIT_REFUSED, refused
     assert "n1 votes in" in refused.err, refused
-    assert "/health" in refused.err, refused
+    assert "start this node as it is" in refused.err, refused
     empty.start("--bootstrap")
 
     # The advice works: the empty nodes join the survivor, and get its rows.
