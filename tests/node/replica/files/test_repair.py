@@ -527,6 +527,10 @@ async def test_a_segment_that_is_repaired_after_a_snapshot_is_held_again(
         assert restarted.replica is not None
         assert restarted.replica.wal.base.index > 0
 
+        # The scrub below would share a repair that is still under way, and so its failure.
+        repair = restarted.replica.repair
+        await until(lambda: repair.unrepaired and not restarted.scrub()["running"], "the repair has failed")
+
         # After another snapshot, a peer has one. The first pass repairs it, and the second reports nothing.
         Path(running[0].node.paths.wal, first_segment.name).write_bytes(good)
         await run_scrub(restarted)
