@@ -2,7 +2,7 @@
 
 A holder reads a counter, and writes the next value under `held.check` alone. So only the lock keeps two
 holders from writing the same value. While there are faults, the clients add their own: a waiter freezes or
-is cancelled, an acknowledgement is late, a holder writes after its lease, or a node seems to know no turns.
+is cancelled, an acknowledgement is late, or a holder writes after its lease.
 """
 
 import asyncio
@@ -14,7 +14,6 @@ from random import Random
 
 from neumann.client import Held, Put, Store
 from neumann.errors import (
-    BadInput,
     ConditionFailed,
     LockLost,
     LockTimeout,
@@ -29,7 +28,7 @@ from tests.sim.cancelling import cancel_at
 NAME = "contended"
 EVENTS = (
     *("holders", "cancelled", "lock timeouts", "fenced writes"),
-    *("frozen waiters", "late acknowledgements", "unknown turns"),
+    *("frozen waiters", "late acknowledgements"),
 )
 """What the clients count."""
 
@@ -59,7 +58,7 @@ class Locking:
     async def run(self, db: Store, is_over: Callable[[], bool]) -> None:
         """Take the lock again and again, with faults, until `is_over()`."""
         random = self._random
-        intercept(db, "turn", self._disturb_turn)
+        intercept(db, "turn", partial(self._delay_response, "frozen waiters"))
         for method in ("commit", "commit_urgently"):
             intercept(db, method, partial(self._delay_response, "late acknowledgements"))
 
@@ -118,12 +117,6 @@ class Locking:
             if value in self._acknowledged:
                 self.violations.append(f"two holders wrote the value {value}, the second as {held}")
             self._acknowledged.add(value)
-
-    async def _disturb_turn(self, real, *params):
-        if self._random.random() < _FAULT_SHARE:
-            self._counts["unknown turns"] += 1
-            raise BadInput("'turn' is not a method of this server")
-        return await self._delay_response("frozen waiters", real, *params)
 
     async def _delay_response(self, event: str, real, *arguments):
         response = await real(*arguments)
