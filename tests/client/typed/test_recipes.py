@@ -10,6 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
 from itertools import count
+from pathlib import PurePath
 from typing import Annotated, Literal
 from uuid import UUID, uuid4
 
@@ -225,6 +226,26 @@ def test_a_backfill_stores_a_constant_default(db, library, place):
 
     without_default = Worker(db, table, Release({"n": int, "m": int}, read=read_renamed), library, place)
     assert without_default.numbers() == {"ann": 7}
+
+
+@pytest.mark.parametrize(
+    ("annotation", "default"),
+    [(str, None), (PurePath, PurePath("/")), (str, OldState.open)],
+    ids=["is-not-readable", "is-not-storable", "comes-back-changed"],
+)
+def test_an_update_leaves_out_a_default_that_does_not_fit(db, annotation, default):
+    """Bug: `update` tried to store the default of `note: str = None`, and so refused every old row."""
+    table = uuid4().hex
+    db.put(table, "ann", {"n": 1})
+    model = dataclasses.make_dataclass("Item", [("n", int), ("note", annotation, default), ("m", int, 7)])
+
+    def count_up(item):
+        item.n += 1
+        return item
+
+    db.table(table, model).update("ann", count_up)
+
+    assert db.get(table, "ann").value == {"n": 2, "m": 7}
 
 
 @pytest.mark.parametrize("place", PLACES)
