@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from neumann.errors import NeumannError
+from neumann.errors import NeumannError, StorageFailed
 from neumann.format.message import Envelope, VoteRequest, encode
-from neumann.server.running import watch_callbacks
+from neumann.server.running import running, watch_callbacks
 from tests.support.nodes import config_of, one_node, put
 from tests.support.polling import until
 
@@ -67,3 +67,18 @@ async def test_an_error_from_a_peers_message_ends_the_node(
             node.replica.peers.on_message(payload, lambda _: None)
 
         assert "what never happens" in str(node.failed.result())
+
+
+async def test_a_server_reports_a_failure_during_its_last_upload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Bug: if the disk failed then, the server logged a clean stop and exited with 0, without that upload."""
+    with pytest.raises(StorageFailed):
+        async with running(config_of(tmp_path), bootstrap=True, is_embedded=False) as server:
+
+            async def fail() -> None:
+                server.node.fail(StorageFailed("the disk has failed"))
+
+            await server.node.barrier()
+            monkeypatch.setattr(server.node.replica.archiving, "flush", fail)
+    asyncio.get_running_loop().set_exception_handler(None)
