@@ -80,5 +80,6 @@ async def test_a_server_reports_a_failure_during_its_last_upload(
                 server.node.fail(StorageFailed("the disk has failed"))
 
             await server.node.barrier()
+            # The stop begins with this call. tests/campaigns/sweeps fails each disk call of a stop instead.
             monkeypatch.setattr(server.node.replica.archiving, "flush", fail)
     asyncio.get_running_loop().set_exception_handler(None)
