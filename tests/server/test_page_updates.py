@@ -79,15 +79,26 @@ def test_the_window_keeps_its_start_after_a_backup(browser, cluster):
         browser.until(ends_after_the_backup)
 
 
+def test_the_page_has_the_leader_probe_only_while_somebody_uses_it(browser, cluster):
+    """Bug: a verification in a terminal beside the page waited for the leader's regular probe."""
+    probes = "performance.getEntriesByName(`${origin}/admin/status`).length"
+
+    # The page asks for probes as `status` does, also while another window has the focus.
+    browser.run("performance.clearResourceTimings()")
+    browser.wait(probes)
+
+    # An hour passes.
+    browser.run("const read = performance.now.bind(performance); performance.now = () => read() + 3600e3")
+    wait_for_poll(browser)
+    wait_for_poll(browser)
+    assert browser.run(f"return {probes}") == 0
+
+    browser.run("dispatchEvent(new Event('pointermove'))")
+    browser.wait(probes)
+
+
 def test_the_age_of_a_verification_is_current(browser, cluster):
-    """Bug: it changed only with a listing, and a new verification waited for the leader's regular probe."""
-    member = cluster["n1"]
-
-    # The operator verifies in a terminal, and returns to the page. It has the leader probe, as `status` does.
-    member.must_admin("backup-verify", "latest")
-    browser.run("performance.clearResourceTimings(); dispatchEvent(new Event('focus'))")
-    browser.wait("performance.getEntriesByName(`${origin}/admin/status`).length")
-
+    """Bug: it changed only with a listing."""
     # The age grows with the node's clock, which the page reads from the header Date.
     with browser.blocking(LISTING):
         wait_for_poll(browser)
@@ -134,3 +145,20 @@ def test_a_failed_action_says_what_and_when_and_ends_with_a_new_backup(browser, 
     write_and_archive(member)
     member.must_admin("backup")
     browser.wait("!done.className && done.innerText.endsWith(' is complete')")
+
+
+def test_a_new_backup_leaves_the_message_of_a_later_action(browser, cluster):
+    """Bug: after a failed "Back up now", the next backup replaced whatever message was there."""
+    member = cluster["n1"]
+    with browser.blocking("/admin/backup?wait=true"):
+        browser.click("#backup-now")
+        browser.wait("done.className == 'trouble'")
+    browser.click("#snapshot")
+    message = browser.wait("done.innerText.startsWith('snapshot') && done.innerText")
+
+    write_and_archive(member)
+    member.must_admin("backup")
+    browser.wait("backups.querySelectorAll('tbody tr').length == 2")
+    wait_for_poll(browser)
+
+    assert texts(browser, "#done") == [message]

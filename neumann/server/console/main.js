@@ -55,7 +55,7 @@ async function refresh() {
   );
   showQueues(metrics);
 
-  if (isProbeDue && status.protection) probeRepository();
+  if (status.protection) probeDuringVisit();
   noticeBackup();
   noticeRepositoryChange();
   if (!isListing && performance.now() >= listingDue) refreshListing();
