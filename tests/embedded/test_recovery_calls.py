@@ -15,6 +15,7 @@ import pytest
 
 import neumann.sync
 from neumann import Repository
+from neumann.client import protection
 from neumann.errors import BadInput, BeyondArchive, RefusedByState, Unavailable, WrongHistory
 from tests.embedded.driving import keys
 from tests.support.apps import cluster_settings
@@ -130,6 +131,37 @@ def test_a_backup_of_a_store_that_is_open_without_protect_names_that_setting():
         assert "archive_stop" in refused.value.remedy
         db.archive_stop("unprotected")
         assert not db.backup("usb").archived
+
+
+# --- restore_point ---------------------------------------------------------------------------------
+
+
+def test_a_restore_point_can_be_opened_at_once(repo):
+    """Bug: the call returned before the upload, so the repository often lacked the point."""
+    with neumann.sync.open("data", protect=created(repo)) as db:
+        for number in range(5):
+            db.put("t", "k", number)
+            assert db.restore_point(f"point-{number}")["archived"]
+
+            with Repository(repo).open_at(f"point-{number}") as past:
+                assert past.get("t", "k").value == number
+
+
+def test_a_restore_point_is_created_while_the_archive_fails(monkeypatch):
+    monkeypatch.setattr(protection, "_RESTORE_POINT_WAIT_S", 0.2)
+    with neumann.sync.open("data", archive_command="test -d wal && cp %p wal/%f", shared=False) as db:
+        revision = db.put("t", "k", 1)
+
+        point = db.restore_point("before")
+
+        assert point["index"] > revision
+        assert not point["archived"]
+        Path("wal").mkdir()  # so that `close` does not wait in vain
+
+
+def test_a_restore_point_of_a_store_without_protection_is_not_archived():
+    with neumann.sync.open("data") as db:
+        assert not db.restore_point("before")["archived"]
 
 
 # --- a lost repository -----------------------------------------------------------------------------

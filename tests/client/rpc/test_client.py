@@ -394,12 +394,14 @@ async def test_a_follower_passes_calls_on_if_the_leader_is_out_of_reach(
 
     def respond(method: str) -> Any:
         methods.append(method)
-        return {"open": SESSION, "write": (7, APPLIED)}.get(method, {"index": 8})
+        replies = {"open": SESSION, "write": (7, APPLIED), "op.wait_protected": {"index": 8, "problem": ""}}
+        return replies.get(method, {"index": 8})
 
     async with server(respond) as address, neumann.connect(address) as db:
         assert await db.put("t", "k", 1) == 7
-        assert await db.snapshot() == await db.restore_point("x") == {"index": 8}
-    assert methods == ["open", "write", "snapshot", "restore_point"]
+        assert await db.snapshot() == {"index": 8}
+        assert await db.restore_point("x") == {"index": 8, "archived": True}
+    assert methods == ["open", "write", "snapshot", "restore_point", "op.wait_protected"]
 
 
 async def test_a_client_returns_to_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
