@@ -248,6 +248,31 @@ def test_an_update_leaves_out_a_default_that_does_not_fit(db, annotation, defaul
     assert db.get(table, "ann").value == {"n": 2, "m": 7}
 
 
+@dataclass
+class Box[T]:
+    n: int
+    item: T = None
+
+
+@dataclass
+class Shelf:
+    box: Box[int]
+
+
+def test_an_update_leaves_out_the_default_of_a_type_parameter(db):
+    """Bug: `update` stored None for `Box[int].item`, could not read it back, and so refused the row."""
+    table = uuid4().hex
+    db.put(table, "ann", {"box": {"n": 1}})
+
+    def count_up(shelf):
+        shelf.box.n += 1
+        return shelf
+
+    db.table(table, Shelf).update("ann", count_up)
+
+    assert db.get(table, "ann").value == {"box": {"n": 2}}
+
+
 @pytest.mark.parametrize("place", PLACES)
 def test_an_alias_renames_a_field_once_the_old_workers_have_stopped(db, place):
     table = uuid4().hex
