@@ -15,7 +15,6 @@ import pytest
 
 import neumann.sync
 from neumann import Repository
-from neumann.client import protection
 from neumann.errors import BadInput, BeyondArchive, RefusedByState, Unavailable, WrongHistory
 from tests.embedded.driving import keys
 from tests.support.apps import cluster_settings
@@ -147,16 +146,14 @@ def test_a_restore_point_can_be_opened_at_once(repo):
                 assert past.get("t", "k").value == number
 
 
-def test_a_restore_point_is_created_while_the_archive_fails(monkeypatch):
-    monkeypatch.setattr(protection, "_RESTORE_POINT_WAIT_S", 0.2)
-    with neumann.sync.open("data", archive_command="test -d wal && cp %p wal/%f", shared=False) as db:
+def test_a_restore_point_is_created_while_the_archive_fails():
+    with neumann.sync.open("data", archive_command="false %p", shared=False, timeout_s=2) as db:
         revision = db.put("t", "k", 1)
 
         point = db.restore_point("before")
 
         assert point["index"] > revision
         assert not point["archived"]
-        Path("wal").mkdir()  # so that `close` does not wait in vain
 
 
 def test_a_restore_point_of_a_store_without_protection_is_not_archived():
