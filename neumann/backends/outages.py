@@ -11,9 +11,10 @@ from collections.abc import Callable
 from contextvars import ContextVar
 
 from neumann.backends.activity import note_retry
+from neumann.env.files import is_full
 from neumann.env.loggers import get_logger
 from neumann.error_flags import OUTAGE
-from neumann.errors import NeumannError, Unavailable
+from neumann.errors import NeumannError, Unavailable, repository_full
 
 OUTAGE_S = 60.0
 _FIRST_PAUSE_S, _PAUSE_S_MAX = 0.25, 4.0
@@ -51,6 +52,17 @@ def is_outage(error: BaseException | None) -> bool:
     if isinstance(error, NeumannError):
         return bool(error.detail.get(OUTAGE)) or is_outage(error.__cause__)
     return False
+
+
+def storage_error(error: OSError) -> NeumannError:
+    """Convert an error of the operating system into one with a remedy for the repository."""
+    where = f"{error.filename}: " if error.filename else ""
+    if is_full(error):
+        return repository_full(f"{where}{error.strerror}")
+    remedy = "check that the repository is mounted and has free disk space"
+    if isinstance(error, PermissionError):
+        remedy = "give the user that runs neumann read and write permission in the repository"
+    return Unavailable(f"{where}{error.strerror or error}", remedy=remedy, detail={OUTAGE: is_outage(error)})
 
 
 class Transient(Unavailable):

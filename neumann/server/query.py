@@ -19,7 +19,7 @@ from neumann.server import bodies
 from neumann.server.http import Response
 from neumann.server.request import Request, while_connected
 from neumann.server.routes import route
-from neumann.storage.query.statement import QueryResult, warnings_of
+from neumann.storage.query.result import QueryResult, warnings_of
 
 _TIMEOUT = timeout(None)  # The default is limits.query_timeout_s.
 

@@ -14,7 +14,8 @@ from neumann.format.find import Field, plain_field
 from neumann.format.ids import LogPoint
 from neumann.format.manifest import TableRef
 from neumann.format.table import Version
-from neumann.storage.query.statement import Params, QueryResult, run
+from neumann.storage.query.result import Params, QueryResult
+from neumann.storage.query.statement import run
 from neumann.storage.store.field_index import FieldIndex
 from neumann.storage.store.store import LsmTree
 from neumann.storage.store.view import View

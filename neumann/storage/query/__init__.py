@@ -6,6 +6,7 @@ with statement.py, and see "SQL" in docs/internals/decisions.md for the reasons.
 Running a statement:
     statement.py     the entry point, which repeats a statement until its assumptions hold
     attempt.py       those assumptions
+    result.py        its parameters and its result
     resolution.py    the tables and fields that a statement names
     database.py      the SQLite connection for one run
     execution.py     preparing and executing, within limits

@@ -18,7 +18,7 @@ from neumann.format import command
 from neumann.node.node import Node
 from neumann.node.reads import queries
 from neumann.node.reads.queries import QUERIES_MAX
-from neumann.storage.query.statement import QueryResult
+from neumann.storage.query.result import QueryResult
 from neumann.storage.store.view import View
 from tests.support.nodes import cluster, config_of, one_node, put
 from tests.support.polling import until
