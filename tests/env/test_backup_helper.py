@@ -13,7 +13,7 @@ from neumann.config.by_name import encode_config
 from neumann.embedded.options import config_of
 from neumann.env import helper_jobs
 from neumann.errors import NeumannError
-from neumann.node.protection.helper_jobs import EXPIRE_BACKUPS, TAKE_BACKUP, VERIFY_BACKUP
+from neumann.node.protection.job_requests import EXPIRE_BACKUPS, TAKE_BACKUP, VERIFY_BACKUP
 from tests.support.process import own_children
 from tests.support.repositories import created
 

@@ -16,8 +16,9 @@ from neumann.env.loggers import get_logger
 from neumann.errors import NeumannError
 from neumann.format.helper_messages import ListBackupsRequest
 from neumann.node.node import Node
-from neumann.node.protection import helper_jobs
+from neumann.node.protection import job_requests
 from neumann.node.protection.hedging import Calls
+from neumann.node.protection.stored_listing import read_listing
 
 _log = get_logger("neumann.protection")
 _FRESH_S = 5.0
@@ -60,9 +61,9 @@ class Listings:
         """Return the stored listing if it is valid, or else build a new one."""
         env = self._node.env
         config = self._node.config.backup
-        params = helper_jobs.listing_params(self._node)
+        params = job_requests.listing_params(self._node)
         try:
-            read_stored = partial(helper_jobs.stored_listing, env, config, params["timeline"])
+            read_stored = partial(read_listing, env, config, params["timeline"])
             stored = await self._calls.run(read_stored, _PATIENCE_S) if params["is_stored"] else None
             if stored is None:
                 return await self._list()
@@ -80,10 +81,10 @@ class Listings:
     async def _list(self) -> dict[str, Any]:
         """Build a new listing in a helper process."""
         node = self._node
-        params = helper_jobs.listing_params(node)
-        repository = helper_jobs.repository_request(node.config, node.config.backup.repo)
+        params = job_requests.listing_params(node)
+        repository = job_requests.repository_request(node.config, node.config.backup.repo)
         request: ListBackupsRequest = {**repository, **params}
-        result = await helper_jobs.submit(node.env, helper_jobs.LIST_BACKUPS, request)
+        result = await job_requests.submit(node.env, job_requests.LIST_BACKUPS, request)
         return dict(json.loads(result["listing"]))
 
     async def _renew(self) -> None:

@@ -17,7 +17,7 @@ from neumann.env.interfaces import Env
 from neumann.errors import NeumannError
 from neumann.format import names
 from neumann.node.node import Node
-from neumann.node.protection import helper_jobs
+from neumann.node.protection import job_requests
 from neumann.node.protection.hedging import Calls
 from neumann.node.replica.replica import Replica
 
@@ -68,7 +68,7 @@ async def note_as_follower(node: Node, calls: Calls) -> None:
 
 def _has_file(env: Env, settings: BackupConfig, location: str, name: str) -> bool:
     """Return whether the repository has this file in wal/. This blocks."""
-    return helper_jobs.open_backend(env, settings, location).exists(key_of(name))
+    return job_requests.open_backend(env, settings, location).exists(key_of(name))
 
 
 def _history_name(replica: Replica) -> str:
