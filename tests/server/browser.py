@@ -9,6 +9,7 @@ import http.client
 import json
 import os
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -41,8 +42,13 @@ class Browser:
     def __init__(self, profile: Path) -> None:
         require("chromium", "chromedriver")
         [self._port] = free_ports(1)
+        # The driver may be stopped before it has deleted its files. `profile` is too long for its sockets.
+        self._temporary = tempfile.TemporaryDirectory(ignore_cleanup_errors=True)
         self._driver = subprocess.Popen(
-            ["chromedriver", f"--port={self._port}"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+            ["chromedriver", f"--port={self._port}"],
+            env=os.environ | {"TMPDIR": self._temporary.name},
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
         )
 
         flags = [*_FLAGS, f"--user-data-dir={profile}", *(["--no-sandbox"] if os.geteuid() == 0 else [])]
@@ -58,6 +64,7 @@ class Browser:
         except BaseException:
             self._driver.kill()
             self._driver.wait()
+            self._temporary.cleanup()
             raise
         self._path = f"/session/{session['sessionId']}"
 
@@ -68,6 +75,7 @@ class Browser:
         self._request("DELETE", "")
         self._driver.terminate()
         self._driver.wait(10)
+        self._temporary.cleanup()
 
     def _request(self, method: str, path: str, body: object = None) -> Any:
         """Send one WebDriver command, assert that it succeeds, and return its value."""
