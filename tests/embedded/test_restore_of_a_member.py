@@ -32,7 +32,10 @@ def test_only_a_copy_of_a_running_member_is_replaced_beside_its_cluster(tmp_path
     monkeypatch.chdir(tmp_path)
     created("repo")
     if tls:  # The machine also has a server, whose configuration says nothing about the members.
-        (tmp_path / "server.toml").write_text(f'[node]\nid = "server"\ndata_dir = "{tmp_path}/server"\n')
+        [port] = free_ports(1)
+        (tmp_path / "server.toml").write_text(
+            f'[node]\nid = "server"\ndata_dir = "{tmp_path}/server"\nlisten = "127.0.0.1:{port}"\n'
+        )
         monkeypatch.setattr("neumann.cli.settings.DEFAULT_PATH", str(tmp_path / "server.toml"))
     peers = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
 
