@@ -11,6 +11,7 @@ import pytest
 import neumann.sync
 from neumann.errors import BadInput, WrongHistory
 from tests.support.months import Months
+from tests.support.ports import free_ports
 from tests.support.repositories import created
 
 pytestmark = pytest.mark.integration
@@ -31,7 +32,11 @@ def site(tmp_path_factory):
 def write_config(directory, repo):
     """Write the configuration file of a server whose repository is `repo`, and return its path."""
     path = directory / "server.toml"
-    path.write_text(f'[node]\nid = "n1"\ndata_dir = "{directory}/server"\n[backup]\nprotect = "{repo}"\n')
+    [port] = free_ports(1)  # A command asks that server for its status.
+    path.write_text(
+        f'[node]\nid = "n1"\ndata_dir = "{directory}/server"\nadmin_listen = "127.0.0.1:{port}"\n'
+        f'[backup]\nprotect = "{repo}"\n'
+    )
     return path
 
 
