@@ -230,8 +230,8 @@ def test_a_backfill_stores_a_constant_default(db, library, place):
 
 @pytest.mark.parametrize(
     ("annotation", "default"),
-    [(str, None), (PurePath, PurePath("/")), (str, OldState.open)],
-    ids=["is-not-readable", "is-not-storable", "comes-back-changed"],
+    [(str, None), (PurePath, PurePath("/")), (str, OldState.open), (tuple[str, ...], (OldState.open,))],
+    ids=["is-not-readable", "is-not-storable", "comes-back-changed", "an-item-comes-back-changed"],
 )
 def test_an_update_leaves_out_a_default_that_does_not_fit(db, annotation, default):
     """Bug: `update` tried to store the default of `note: str = None`, and so refused every old row."""
@@ -246,6 +246,17 @@ def test_an_update_leaves_out_a_default_that_does_not_fit(db, annotation, defaul
     db.table(table, model).update("ann", count_up)
 
     assert db.get(table, "ann").value == {"n": 2, "m": 7}
+
+
+@pytest.mark.parametrize(("annotation", "default"), [(list[str], ("a",)), (set[str], frozenset("a"))])
+def test_an_update_stores_a_default_that_is_another_kind_of_collection(db, annotation, default):
+    table = uuid4().hex
+    db.put(table, "ann", {"n": 1})
+    model = dataclasses.make_dataclass("Item", [("n", int), ("tags", annotation, default)])
+
+    db.table(table, model).update("ann", lambda item: item)
+
+    assert db.get(table, "ann").value == {"n": 1, "tags": ["a"]}
 
 
 @dataclass
