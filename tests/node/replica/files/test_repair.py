@@ -99,7 +99,7 @@ async def test_a_read_of_a_block_that_no_peer_has_fails_with_a_remedy(tmp_path: 
         for read in (lambda: node.get("t", "00007"), lambda: node.scan("t")):
             with pytest.raises(Corrupt, match=path.name) as failure:
                 await read()
-            assert "rejoin" in failure.value.remedy
+            assert "neumann-admin restore" in failure.value.remedy
             assert failure.value.http_status == HTTPStatus.SERVICE_UNAVAILABLE
         assert node.gauges()["corruption_total"][("table", "unrepaired")] >= 1
 

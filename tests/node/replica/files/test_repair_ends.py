@@ -70,8 +70,9 @@ async def test_a_malformed_reply_of_a_peer_ends_the_repair(tmp_path: Path, answe
         _fake_table_replies(answer, follower.env)
 
         async with asyncio.timeout(TIMEOUT_S):
-            with pytest.raises(Corrupt, match=path.name):
+            with pytest.raises(Corrupt, match=path.name) as failure:
                 await follower.get("t", "00007", stale=True)
+            assert "neumann-admin rejoin" in failure.value.remedy
 
             # The follower cannot apply a condition on that row, so it fails.
             await leading.write(encode_put("t", "00007", pack_value(1), (ABSENT,)))
