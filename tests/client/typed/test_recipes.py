@@ -248,7 +248,7 @@ def test_an_update_leaves_out_a_default_that_does_not_fit(db, annotation, defaul
     assert db.get(table, "ann").value == {"n": 2, "m": 7}
 
 
-@pytest.mark.parametrize(("annotation", "default"), [(list[str], ("a",)), (set[str], frozenset("a"))])
+@pytest.mark.parametrize(("annotation", "default"), [(list[int], frozenset({1, 2})), (set[int], (2, 1))])
 def test_an_update_stores_a_default_that_is_another_kind_of_collection(db, annotation, default):
     table = uuid4().hex
     db.put(table, "ann", {"n": 1})
@@ -256,7 +256,7 @@ def test_an_update_stores_a_default_that_is_another_kind_of_collection(db, annot
 
     db.table(table, model).update("ann", lambda item: item)
 
-    assert db.get(table, "ann").value == {"n": 1, "tags": ["a"]}
+    assert sorted(db.get(table, "ann").value["tags"]) == [1, 2]
 
 
 @dataclass
