@@ -14,20 +14,21 @@ from tests.support.repositories import created
 pytestmark = pytest.mark.integration
 
 
-def test_the_remedy_restores_every_row(tmp_path):
+def test_the_remedy_restores_every_row_and_keeps_later_writes(tmp_path):
     """Bug: the error advised `rejoin`, which a store without peers refuses."""
     data, repo = tmp_path / "data", created(tmp_path / "repo")
-    with neumann.sync.open(data, protect=repo) as db:
+    with neumann.sync.open(data, repo=repo) as db:
         db.put("t", "before", "x" * 10_000)
-        db.snapshot()
+        db.backup()
     flip(max(data.glob("store/*.table"), key=lambda path: path.stat().st_size), 100)
 
-    with neumann.sync.open(data, protect=repo) as db:
+    # No backup has this row.
+    with neumann.sync.open(data, repo=repo) as db:
         db.put("t", "after", 1)
         with pytest.raises(Corrupt) as failure:
             db.get("t", "before")
 
     [restore] = re.findall(r"neumann-admin ([^;]+)", failure.value.remedy)
-    assert run_admin_process(*shlex.split(restore), "--yes").code == 0
-    with neumann.sync.open(data, protect=repo) as db:
+    assert run_admin_process(*shlex.split(restore)).code == 0
+    with neumann.sync.open(data, repo=repo) as db:
         assert keys(db) == ["after", "before"]
