@@ -85,6 +85,41 @@ def test_a_model_is_stored_as_a_plain_map(db, model):
     assert [row and row.value for row in users.get_many(["bob", "ann"])] == [None, ann]
 
 
+def test_a_table_without_a_model_has_the_values_and_rows_of_the_store(db, name):
+    pages = db.table(name)
+
+    pages.put("a", {"links": 2})
+    pages.put("b", {"links": 1}, if_absent=True)
+    pages.put("b", {"links": 3}, if_revision=pages.get("b").revision)
+    assert pages.update("c", lambda old: old or [1, b"2"]) == [1, b"2"]
+
+    rows = list(db.scan(name))
+    assert [row.value for row in rows] == [{"links": 2}, {"links": 3}, [1, b"2"]]
+    assert list(pages.scan()) == rows
+    assert pages.get_many(["x", "a"]) == [None, rows[0]]
+    assert list(pages.find(order_by="links", after=rows[0])) == [rows[1]]
+    assert pages.count({"links": 3}) == 1
+    assert db.get("neumann_models", name) is None
+
+
+def test_a_table_without_a_model_in_a_transaction(db, name):
+    db.put(name, "a", {"n": 1})
+
+    def copy(tx):
+        table = tx.table(name)
+        table.put("b", table.get("a").value)
+        table.update("a", lambda value: {"n": value["n"] + 1})
+        return [row.key for row in table.find({"n": 1})]
+
+    assert db.transact(copy) == ["b"]
+    assert [row.value for row in db.scan(name)] == [{"n": 2}, {"n": 1}]
+
+
+def test_keep_unknown_needs_a_model(db, name):
+    with pytest.raises(BadInput):
+        db.table(name, keep_unknown=False)
+
+
 def test_secrets_and_aliases_of_a_nested_pydantic_model_survive(db):
     account = Account(Login(userName="ann", password="hunter2", site="https://example.com/"))
     db.table("accounts", Account).put("ann", account)
