@@ -9,9 +9,12 @@ import asyncio
 
 import pytest
 
+from neumann.backup.files.check_records import read_checks, write_check
 from neumann.backup.verify import FULL, ONE_BACKUP, verify
+from neumann.errors import NeumannError
+from neumann.node.protection.repository_probe import _CANDIDATES_MAX
 from tests.campaigns.protection.world import DAY_S, Unversioned
-from tests.node.protection.simulated import for_bucket_and_directory, simulated
+from tests.node.protection.simulated import for_bucket_and_directory, restore_in_place, simulated
 
 pytestmark = pytest.mark.integration
 
@@ -71,6 +74,89 @@ async def test_the_status_has_the_lost_part_of_the_window(cluster, kind):
     assert damage.backups == 3
     assert round(damage.lost_s / DAY_S) == 2
     assert abs(damage.first_time_ns - oldest.published.time_ns) < 10**9
+
+
+async def take_backups(cluster, count):
+    """Take backups that all have one new table file, and return the key of that file."""
+    older_tables = set(cluster.keys(".table"))
+    await cluster.segments(2)
+    for _ in range(count):
+        await cluster.backup_now()
+        await asyncio.sleep(28)  # The last probe is then old enough for a status request to start another.
+    [key] = set(cluster.keys(".table")) - older_tables
+    return key
+
+
+def corrupt_and_verify(cluster, key):
+    cluster.world.storage.corrupt(key, offset=20)
+    env, repository = cluster.world.open_as_operator()
+    assert not verify(repository, ONE_BACKUP, env=env).ok
+
+
+@pytest.mark.parametrize("start", ["an older backup", "the earlier timeline"])
+@pytest.mark.parametrize("count", [1, _CANDIDATES_MAX + 1], ids=["one backup", "many backups"])
+@simulated
+async def test_latest_is_restorable_past_corrupt_backups(cluster, start, count):
+    """Bug: the status called the repository broken, although a restore skips such a backup."""
+    storage = await cluster.start(backend=Unversioned, backup_every=0)
+    await take_backups(cluster, 1)
+    del storage.objects[cluster.keys(".wal")[0]]  # A restore cannot replay the log from the empty state.
+    if start == "the earlier timeline":
+        host = await restore_in_place(cluster)
+        await host.boot()
+        await asyncio.sleep(70)
+        # The first backup after a restore shares all its table files with the earlier timeline.
+        repository = cluster.repository()
+        first_backup, *_ = repository.backups()
+    key = await take_backups(cluster, count)
+    if start == "the earlier timeline":
+        repository.remove_backup(first_backup)
+
+    corrupt_and_verify(cluster, key)
+
+    assert cluster.is_uploaded()
+    protection = (await cluster.request_status()).protection
+    assert [problem.step for problem in protection.problems] == ["verify"]
+    assert protection.damage.backups == count
+    assert not protection.broken
+    assert protection.window is not None
+
+    # No backup is due, so only the repair takes one.
+    await cluster.assert_recovers()
+    assert (await cluster.request_status()).protection.damage is None
+
+
+@simulated
+async def test_a_corrupt_backup_after_lost_log_breaks_the_repository(cluster):
+    storage = await cluster.start(backend=Unversioned, backup_every=0)
+    await take_backups(cluster, 1)
+    older_segments = set(cluster.keys(".wal"))
+    key = await take_backups(cluster, 1)
+    del storage.objects[sorted(set(cluster.keys(".wal")) - older_segments)[1]]
+
+    corrupt_and_verify(cluster, key)
+
+    with pytest.raises(NeumannError):
+        cluster.is_uploaded()
+    protection = (await cluster.request_status()).protection
+    assert [problem.step for problem in protection.problems] == ["restore"]
+    assert protection.broken
+
+    await cluster.assert_recovers()
+
+
+@simulated
+async def test_a_backup_that_fails_a_check_without_a_corrupt_file_is_not_trusted(cluster):
+    """A restore does not skip such a backup."""
+    await cluster.start(backup_every=0)
+    await take_backups(cluster, 1)
+
+    repository = cluster.repository()
+    passed, *_ = read_checks(repository)
+    write_check(repository, passed._replace(ended_ns=passed.ended_ns + 10**9, error="a wrong row count"))
+
+    assert await cluster.problem_steps() == {"restore"}
+    await cluster.assert_recovers()
 
 
 @for_bucket_and_directory
