@@ -4,7 +4,7 @@ kind: Kustomization
 namespace: neumann # the addresses in config.toml and the certificates contain it
 resources: [services.yaml, statefulset.yaml, restore.yaml, offsite.yaml]
 images:
-- {name: neumann, newName: registry.example.com/neumann, newTag: 0.20.0}
+- {name: neumann, newName: registry.example.com/neumann, newTag: 0.21.0}
 replicas:
 - {name: neumann, count: 3} # run member-add or member-remove before you change it
 configMapGenerator: # a changed file takes effect with ./rollout
