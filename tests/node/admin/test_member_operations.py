@@ -119,6 +119,27 @@ async def test_a_fourth_node_is_added_stays_learner_is_promoted_and_removed(tmp_
 
 
 @pytest.mark.integration
+@pytest.mark.parametrize("is_held", [False, True], ids=["added", "added as a learner"])
+async def test_an_embedded_leader_would_promote_a_fourth_that_its_peers_lack(tmp_path: Path, is_held) -> None:
+    """Bug: only the leader's `peers` counted, so an instance that `member_add` had added was never ready."""
+    async with cluster(tmp_path) as running:
+        leader = _leader(running).node
+        await write_rows(leader, range(1))  # The cluster's last change of members is then committed.
+        (port,) = free_ports(1)
+        address = f"127.0.0.1:{port}"
+
+        await leader.member_add("n4", address, learner=is_held)
+        assert leader.replica.membership.unpaired_learner() is None, "it does not run yet"
+        running.append(await start(config_of(tmp_path, "n4", {**leader.config.node.peers, "n4": address})))
+
+        def answer_once_caught_up():
+            membership = _leader(running).node.replica.membership
+            return membership.has_caught_up("n4") and [membership.unpaired_learner()]
+
+        assert await until(answer_once_caught_up, "n4 has caught up") == [None if is_held else "n4"]
+
+
+@pytest.mark.integration
 async def test_a_leader_that_is_removed_hands_over_and_reports_why_it_does_not_serve(tmp_path: Path) -> None:
     async with cluster(tmp_path) as running:
         leader = _leader(running)
