@@ -6,6 +6,7 @@ from typing import Self
 
 from neumann.client.rpc.transport import RpcTransport
 from neumann.client.store import Store
+from neumann.defaults import TIMEOUT_S
 from neumann.env.tls import Credentials
 
 
@@ -19,7 +20,7 @@ class Client(Store):
     def __init__(
         self,
         addresses: Sequence[str],
-        timeout_s: float | timedelta = 10.0,
+        timeout_s: float | timedelta = TIMEOUT_S,
         credentials: Credentials | None = None,
         writer: str | None = None,
     ) -> None:

@@ -112,6 +112,8 @@ async def test_only_a_timeout_that_was_passed_bounds_a_query(tmp_path):
     assert neumann.open(tmp_path).transport.limit_s is None
     assert neumann.sync.open(tmp_path).transport.inner.limit_s is None
     assert neumann.open(tmp_path, timeout_s=10.0).transport.limit_s == 10
+    assert neumann.open(tmp_path, shared=True).transport._has_default_timeout
+    assert not neumann.open(tmp_path, shared=True, timeout_s=10.0).transport._has_default_timeout
 
 
 async def test_a_watch_learns_that_its_store_was_closed(tmp_path):

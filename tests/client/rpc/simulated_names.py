@@ -123,6 +123,7 @@ class _Leader:
             "cluster_id": self._cluster_id,
             "timeline": "1",
             "members": {},
+            "limits": {"query_timeout_s": 30.0},
             "leader": "n",
             "node_id": "n",
         }

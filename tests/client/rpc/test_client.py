@@ -140,6 +140,28 @@ async def test_requests_that_did_nothing_are_repeated() -> None:
         assert await db.put("t", "k", 1) == 7
 
 
+async def test_by_default_a_query_may_run_until_the_nodes_limit(monkeypatch) -> None:
+    """Bug: the default `timeout_s` ended a query long before `query_timeout_s`."""
+    monkeypatch.setitem(HELLO, "limits", {"query_timeout_s": 600.0})
+    timeout_s = 0.1
+
+    def respond_late(_method):
+        return asyncio.create_task(asyncio.sleep(2 * timeout_s, "rows"))
+
+    async with server(respond_late) as address, neumann.connect(address) as db:
+        db.transport.context.timeout_s = timeout_s  # This stands for the default of 10 s.
+
+        assert await db.transport.request("query", ("SELECT 1", ())) == "rows"
+
+
+async def test_a_timeout_that_was_passed_ends_a_query_before_the_nodes_limit(monkeypatch) -> None:
+    monkeypatch.setitem(HELLO, "limits", {"query_timeout_s": 600.0})
+
+    async with server(lambda _: asyncio.Future()) as address, neumann.connect(address, timeout_s=0.1) as db:
+        with pytest.raises(Unavailable):
+            await db.query("SELECT 1")
+
+
 @pytest.mark.parametrize("error", [BackPressure("slow down"), Paused("by n1"), TimelineChanged("x")])
 async def test_refusals_for_the_caller_are_not_repeated(error: NeumannError) -> None:
     async with server(respond_to_writes(error)) as address, neumann.connect(address) as db:
