@@ -5,7 +5,7 @@ A subquery such as `json_each` would not do: SQLite converts none of its values,
 """
 
 import math
-from collections.abc import Collection, Iterable, Sequence, Set, ValuesView
+from collections.abc import Collection, Iterable, Mapping, Sequence, Set, ValuesView
 from enum import Enum
 from itertools import islice
 from typing import TypeIs
@@ -38,12 +38,27 @@ def refuse_list(name: str, value: object) -> None:
         )
 
 
+def remedy_for_items(value: object) -> str:
+    """Return the remedy for a parameter that has several values, or else ""."""
+    if not has_items(value) or isinstance(value, Mapping):
+        return ""
+    placeholder = "{values.tolist()}" if hasattr(value, "tolist") else "{values}"
+    return f'to match any of its items, write IN in a template string: t"... WHERE key IN {placeholder}"'
+
+
+def _how_to_make_list(value: object) -> str:
+    # `list(column)` would give NumPy's own scalars, which are refused too.
+    if has_items(value) and hasattr(value, "tolist"):
+        return "convert it with .tolist()"
+    return "pass the values as a list"
+
+
 def items_of(name: str, value: object, *, items_max: int, is_negated: bool) -> list[object]:
     """Return the items of the placeholder after IN, or with `is_negated` after NOT IN."""
     if not _is_list(value):
         raise BadInput(
             f"{name} follows IN, so it must be a list, a tuple or a set, not {type(value).__name__}",
-            remedy="pass the values as a list",
+            remedy=_how_to_make_list(value),
         )
 
     items = list(islice(value, max(items_max, 0) + 1))  # A range may be too long even for `len`.

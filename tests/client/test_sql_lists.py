@@ -106,3 +106,27 @@ def test_a_list_of_ids_uses_the_keys_or_an_index(ids):
 
         assert rows == [("7",), ("9",)]
         assert scanned < ROWS
+
+
+@pytest.mark.parametrize("params", [[[7, 9]], {"ids": (7, 9)}], ids=["by position", "by name"])
+def test_a_list_for_a_plain_string_is_pointed_to_a_template(params):
+    with pytest.raises(BadInput, match=r't"... WHERE key IN \{values\}"'):
+        sql_and_params("SELECT key FROM t WHERE key IN (?)", params)
+
+
+class Column:
+    """Like a pandas Series or a NumPy array, it is iterable and has `tolist`, but is no sequence."""
+
+    def __iter__(self):
+        return iter(self.tolist())
+
+    def tolist(self):
+        return [7, 9]
+
+
+def test_a_column_is_pointed_to_tolist():
+    """Bug: the advice was to pass a list, but `list(column)` may have NumPy scalars, which are refused."""
+    with pytest.raises(BadInput, match=r"\.tolist\(\)"):
+        sql_and_params(t"SELECT key FROM t WHERE key IN {Column()}", ())
+    with pytest.raises(BadInput, match=r"IN \{values\.tolist\(\)\}"):
+        sql_and_params("SELECT key FROM t WHERE key IN (?)", [Column()])
