@@ -37,6 +37,10 @@ _CONSTRAINTS_MAX = 32
 _ROWS_GUESSED = 1_000_000
 """A fixed guess: only the proportions of the costs matter."""
 
+_LISTED_KEYS_GUESSED = 10
+"""SQLite does not tell the length of a list. If a list seemed as cheap as one key, a join would read it again
+for each row, or would pair the keys of two lists."""
+
 _SELECTIVITY = {
     **dict.fromkeys(COMPARISONS, 0.6),
     **dict.fromkeys(EQUALITIES, 0.25),  # IN is one of them
@@ -122,8 +126,7 @@ class Planner:
         # Take IN on a field only for a scan. With an equality, the plan may run for each row of a join.
         if self._takes_lists and _MATCHING.isdisjoint(constraint.operator for constraint in taken.values()):
             taken |= field_lists
-        if self._in_mode is InMode.ONE_BY_ONE:
-            taken = _without_further_ins(taken)
+        taken = self._without_costly_ins(taken)
 
         # Have SQLite pass the value of each taken constraint to `Cursor.Filter`.
         for position, (number, constraint) in enumerate(taken.items(), 1):
@@ -168,6 +171,17 @@ class Planner:
                 field_lists[number] = constraint
         return offered, field_lists
 
+    def _without_costly_ins(self, taken: dict[int, Constraint]) -> dict[int, Constraint]:
+        """Return these constraints without the INs that SQLite checks faster than the table reads them."""
+        ins = [number for number, constraint in taken.items() if constraint.operator == "in"]
+        if any(constraint.is_on_key and constraint.is_equality for constraint in taken.values()):
+            left_to_sqlite = ins  # There is one row to check, and a join would pass all values for each.
+        elif self._in_mode is InMode.ONE_BY_ONE:
+            left_to_sqlite = ins[1:]  # SQLite would run the plan for each combination of their values.
+        else:
+            return taken
+        return {number: constraint for number, constraint in taken.items() if number not in left_to_sqlite}
+
     def _count_joins(self, offered: Mapping[int, Constraint], taken: Mapping[int, Constraint]) -> int:
         """Count the taken equalities that compare with another table, and not with a constant.
 
@@ -181,8 +195,11 @@ class Planner:
     def _estimate(self, info: apsw.IndexInfo, taken: Mapping[int, Constraint], joins: int) -> None:
         """Set the rows and cost of the next plan in `info`, and record whether it assumes a unique column."""
         key_operators = [constraint.operator for constraint in taken.values() if constraint.is_on_key]
-        if _MATCHING.intersection(key_operators):
+        if "eq" in key_operators or "is" in key_operators:
             rows_returned = rows_read = 1
+        elif "in" in key_operators:
+            # With the equality of a join, a long list has a JoinIndex of its own.
+            rows_returned = rows_read = 3 if joins else _LISTED_KEYS_GUESSED
         elif not joins and any(map(self._is_assumed_unique, taken.values())):
             rows_returned = rows_read = 2  # A key is still better.
             self.unique_plans.add(len(self.plans))
@@ -200,19 +217,6 @@ class Planner:
 
     def _is_assumed_unique(self, constraint: Constraint) -> bool:
         return constraint.column in self._unique_columns and constraint.collation == "BINARY"
-
-
-def _without_further_ins(taken: Mapping[int, Constraint]) -> dict[int, Constraint]:
-    """Return these constraints with at most one IN, and with none beside an equality on the key.
-
-    SQLite would run the plan for each combination of their values, and again for each row of a join.
-    """
-    kept = {number: constraint for number, constraint in taken.items() if constraint.operator != "in"}
-    first_in = next((number for number in taken if number not in kept), None)
-    has_one_key = any(constraint.is_on_key and constraint.is_equality for constraint in kept.values())
-    if first_in is not None and not has_one_key:
-        kept[first_in] = taken[first_in]
-    return kept
 
 
 def _rows_left_by(constraints: int) -> int:

@@ -4,6 +4,7 @@ The functions look at words, and do not parse the statement. Names are returned 
 case. `shield` also rewrites the statement, to keep some uses of IN away from the virtual tables.
 """
 
+import re
 from array import array
 from collections.abc import Collection, Sequence
 from itertools import dropwhile, pairwise, takewhile
@@ -62,6 +63,14 @@ def joins_two_tables(words: Sequence[str]) -> bool:
         return False
     tables = takewhile(lambda word: word not in ("where", "group", "order"), dropwhile("from".__ne__, words))
     return sum(word in ("join", ",") for word in tables) == 1
+
+
+def has_only_constants_after_in(sql: str) -> bool:
+    """Return whether each IN is certainly followed by a list that begins with a constant, and so no subquery.
+
+    A wrong yes could crash the process (planner.py). So this searches the raw text, even inside of quotes.
+    """
+    return not re.search(r"(?ai)(?<![a-z_])in\b(?!\s*\(\s*[?:'\d])", sql)
 
 
 def shield(sql: str) -> str:

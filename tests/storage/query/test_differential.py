@@ -77,7 +77,9 @@ def quoted(name: str) -> str:
     return f'"{name}"'
 
 
-def random_tables(rng: random.Random, directory: Path, rows: int = 40) -> tuple[View, apsw.Connection]:
+def random_tables(
+    rng: random.Random, directory: Path, rows: int = 40, values: list = VALUES
+) -> tuple[View, apsw.Connection]:
     """Fill TABLES with the same random rows in neumann and in SQLite, and return both.
 
     The fields are untyped in SQLite. In neumann, a field is INTEGER if a statement reads only integers in it,
@@ -97,7 +99,7 @@ def random_tables(rng: random.Random, directory: Path, rows: int = 40) -> tuple[
         records = []
         for number, key in enumerate(keys):
             # The first row has every field, and the others lack some.
-            value = {field: rng.choice(VALUES) for field in FIELDS if number == 0 or rng.random() < 0.8}
+            value = {field: rng.choice(values) for field in FIELDS if number == 0 or rng.random() < 0.8}
             state.put(table, key, value)
             revision = len(state.rows)
             time = time_text(revision * SECOND_NS, 9)
@@ -218,6 +220,13 @@ def test_statements(tmp_path: Path, seed: int) -> None:
 # --- joins and subqueries -------------------------------------------------------------------------
 
 
+WITH_LISTS = (
+    "WITH pairs AS (SELECT CAST(a AS INTEGER), 1 FROM other),"
+    " folded AS (SELECT a COLLATE NOCASE FROM other) SELECT"
+)
+"""The start of a statement, with the tables for those conditions that have the form `IN table`."""
+
+
 def random_column(rng, alias):
     """Return a column of the table `alias`, often in a form that changes its affinity or collation."""
     column = f"{alias}.{rng.choice(['key', 'key', 'a', 'a', 'b', 'c', 'revision'])}"
@@ -282,9 +291,7 @@ def random_join(rng):
     direction = rng.choice(["", "DESC"])
     where = f"WHERE {table_condition(rng, 'x')}"
     page = rng.choice(["", "", "LIMIT 7", "LIMIT 9 OFFSET 3"])
-    # `pairs` and `folded` are for conditions of the form `IN table`.
-    start = "WITH pairs AS (SELECT CAST(a AS INTEGER), 1 FROM other),"
-    start += " folded AS (SELECT a COLLATE NOCASE FROM other) SELECT"
+    start = WITH_LISTS
 
     match rng.randrange(8):
         case 0:
@@ -332,6 +339,50 @@ def test_joins_and_subqueries(tmp_path, seed):
             nonempty += bool(expected)
 
     assert nonempty > 50, "too few statements returned rows"
+
+
+def list_condition(rng, alias, outer=None):
+    """Return a condition with a short or long list of keys, which may include a column of `outer`."""
+    keys = rng.sample([*KEYS, *(f"{n:03}" for n in range(18))], rng.choice([2, 12, 30, 38]))
+    items = ["'{}'".format(key.replace("'", "''")) for key in keys]
+    items += rng.choice([[], [], [], ["NULL"], ["5", "2.5"], ["x'61'"], [f"{outer}.a"] if outer else []])
+    column = rng.choice([*[f"{alias}.key"] * 8, f"{alias}.a", f"{alias}.key COLLATE NOCASE"])
+    return f"{column} IN ({', '.join(items)})"
+
+
+def random_join_of_lists(rng):
+    """Return a join or a correlated subquery with lists on both sides, which determines its order."""
+    inner = f"{join_condition(rng, 'x', 'y')} AND {list_condition(rng, 'y', outer='x')}"
+    inner += rng.choice(["", "", "", f" AND {list_condition(rng, 'y')}", " AND y.key > '010'"])
+    outer = f"{list_condition(rng, 'x')} AND {rng.choice(['1', '1', table_condition(rng, 'x')])}"
+    kind = rng.choice(["", "", "LEFT", "LEFT", "CROSS", "RIGHT", "FULL"])
+    table = rng.choice(TABLES)
+    first = f"SELECT y.key FROM {table} y WHERE {inner} ORDER BY y.key {rng.choice(['', 'DESC'])}"
+    return WITH_LISTS + rng.choice(
+        [
+            *[f" x.key, y.key, y.c FROM cities x {kind} JOIN {table} y ON {inner} WHERE {outer}"] * 3,
+            f" x.key, 1 FROM cities x WHERE {outer} AND EXISTS (SELECT 1 FROM {table} y WHERE {inner})",
+            f" x.key, ({first}) FROM cities x WHERE {outer}",
+        ]
+    )
+
+
+@pytest.mark.parametrize("seed", [0, 4, *in_release("campaigns", range(5, 9))])
+def test_lists_on_both_sides_of_a_join(tmp_path, seed):
+    rng = random.Random(seed)
+    # A list may select only the integers of a mixed field, which by design makes the field INTEGER.
+    values = [value for value in VALUES if not isinstance(value, int)]
+    view, sqlite = random_tables(rng, tmp_path, rows=18, values=values)
+
+    nonempty = 0
+    for _ in range(100):
+        sql = f"{random_join_of_lists(rng)} ORDER BY 1, 2"
+        expected = list(sqlite.execute(sql))
+        if (ours := answer(view, sql)) is not None:
+            assert repr(ours.rows) == repr(expected), sql
+            nonempty += bool(expected)
+
+    assert nonempty > 30, "too few statements returned rows"
 
 
 def empty_in_condition(rng):

@@ -31,6 +31,8 @@ EMPTY = {
     "cte as a table": (f"WITH nobody(who) AS ({NOBODY})", "nobody"),
     "materialized cte": (f"WITH nobody AS MATERIALIZED ({INACTIVE})", "nobody"),
     "cte inside": ("", f"(WITH nobody AS ({INACTIVE}) SELECT * FROM nobody)"),
+    "comment before the subquery": ("", f"(/* 1 */ {INACTIVE})"),
+    "line comment before the subquery": ("", f"(-- 1\n {INACTIVE})"),
     "keyword after a byte order mark": ("", "(\ufeffSELECT 'a' WHERE 0)"),
 }
 

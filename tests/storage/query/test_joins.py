@@ -85,6 +85,50 @@ def test_an_equality_join_is_linear(shop, tables, decoded):
     assert len(decoded) <= LINEAR_COST_MAX
 
 
+LISTED = 60
+KEY_LISTS = {
+    name: ", ".join(f"'{prefix}{n}'" for n in range(LISTED))
+    for name, prefix in {"users": "", "orders": "o", "items": "i"}.items()
+}
+
+
+@pytest.mark.parametrize(
+    "tables",
+    [
+        # The join looks a row up by its key.
+        "users u JOIN orders o ON u.key = o.user WHERE o.key IN ({orders}) AND u.key IN ({users})",
+        "orders o JOIN users u ON u.key = o.user WHERE o.key IN ({orders}) AND u.key IN ({users})",
+        "orders o LEFT JOIN users u ON u.key = o.user AND u.key IN ({users}) WHERE o.key IN ({orders})",
+        # The join compares a field of the listed rows.
+        "users u LEFT JOIN orders o ON o.user = u.key AND o.key IN ({orders}) WHERE u.key IN ({users})",
+        "users u JOIN orders o ON o.id = u.id WHERE o.key IN ({orders}) AND u.key IN ({users})",
+        "users u WHERE u.key IN ({users})"
+        " AND EXISTS (SELECT 1 FROM orders o WHERE o.user = u.key AND o.key IN ({orders}))",
+        "users u WHERE u.key IN ({users})"
+        " AND (SELECT COUNT(*) FROM orders o WHERE o.id = u.id AND o.key IN ({orders})) = 1",
+    ],
+)
+def test_a_join_reads_only_the_listed_keys_and_each_only_a_few_times(shop, tables):
+    """Bug: the inner table read its whole list again for each outer row."""
+    view = Counting(shop)
+
+    assert rows_of(view, f"SELECT COUNT(*) FROM {tables.format_map(KEY_LISTS)}") == [(LISTED,)]
+    assert view.points <= 5 * LISTED
+    assert view.rows < ROWS
+
+
+def test_a_join_does_not_pair_the_keys_of_two_lists(shop):
+    """Bug: the table between two lists was searched for each pair of their keys."""
+    view = Counting(shop)
+    sql = (
+        "SELECT COUNT(*) FROM users u, items i, orders o WHERE o.user = u.key AND i.key = 'i' || o.item"
+        " AND u.key IN ({users}) AND i.key IN ({items})"
+    )
+
+    assert rows_of(view, sql.format_map(KEY_LISTS)) == [(LISTED,)]
+    assert view.points <= 5 * LISTED
+
+
 @pytest.mark.parametrize(
     "where",
     [
@@ -255,3 +299,18 @@ def test_finding_the_type_of_a_field_takes_no_scan(tmp_path, first_author):
 
     rows_of(view, "SELECT * FROM posts WHERE key > '3000' AND author > 0")
     assert view.rows < 4000, "a second run does not collect the columns again"
+
+
+def test_a_list_that_is_compared_with_an_infinite_key(tmp_path):
+    """No index can serve such a comparison, so the equalities of one plan change from row to row."""
+    state = State()
+    for number, name in enumerate(["a", "b", float("inf"), "c"]):
+        state.put("outer", str(number), {"name": name, "n": 1})
+    for key in [*"abcdefghij", "Inf"]:
+        state.put("t", key, {"n": 1})
+    keys = ", ".join(f"'{key}'" for key in [*"abcdefghij", "Inf"])
+
+    on = f"t.key = +o.name COLLATE NOCASE AND t.n = o.n AND t.key IN ({keys})"
+    rows = rows_of(state.view(tmp_path), f'SELECT t.key FROM "outer" o LEFT JOIN t ON {on} ORDER BY o.key')
+
+    assert rows == [("a",), ("b",), ("Inf",), ("c",)]
