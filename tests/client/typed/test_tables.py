@@ -84,7 +84,7 @@ def test_both_tables_have_the_parameters_of_the_store():
     def parameters_of(method):
         return [(name, parameter.default) for name, parameter in inspect.signature(method).parameters.items()]
 
-    for name in ("get", "get_many", "put", "delete", "update", "scan", "find", "count"):
+    for name in [name for name in vars(neumann.Table) if not name.startswith("_")]:
         self_parameter, _table_parameter, *others = parameters_of(getattr(neumann.Store, name))
         assert parameters_of(getattr(neumann.Table, name)) == [self_parameter, *others]
         assert parameters_of(getattr(neumann.SyncTable, name)) == [self_parameter, *others]

@@ -99,6 +99,29 @@ def test_a_node_that_was_down_continues_a_lifetime(has_new_disk, ahead_s):
     run(world, scenario)
 
 
+def test_every_node_tells_the_time_that_a_row_has_left():
+    world = World("time left")
+
+    async def scenario(db):
+        await db.increment("t", "k", expires_in=LIFETIME_S)
+        ends_s = world.loop.time() + LIFETIME_S
+
+        # The row is written again, and a follower restarts, so that only log time tells it the row's age.
+        await asyncio.sleep(5)
+        await db.increment("t", "k", expires_in=LIFETIME_S)
+        restarted = next(machine for machine in world.machines if machine is not world.leading())
+        await world.stop(restarted)
+        await world.start(restarted)
+        await world.until(world.is_formed, LIFETIME_S / 3, "it is a voter")
+
+        for machine in world.machines:
+            process, node = machine.running
+            left_s = await process.call(node.call("expires_in", ("t", "k")))
+            assert left_s == pytest.approx(ends_s - world.loop.time(), abs=SKEW_S + 1)
+
+    run(world, scenario)
+
+
 @pytest.mark.parametrize("node_count", [1, 3])
 def test_a_row_expires_after_a_restart_although_the_clocks_were_once_ahead(node_count):
     """Bug: the row bore the future date, and stayed until that date arrived."""
