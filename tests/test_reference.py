@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 import pytest
 
+import neumann
 from neumann.cli.commands import group
 from neumann.cli.server import parser
 from neumann.config import SECTIONS
@@ -29,6 +30,16 @@ def test_the_pages_are_what_the_code_says() -> None:
     stored = {path: path.read_text() for path in _reference.FOLDER.glob("*.md")}
 
     assert stored == _reference.pages(), "run scripts/reference"
+
+
+@pytest.mark.parametrize("cls", [neumann.Store, neumann.Table, neumann.Queue, neumann.Repository])
+def test_it_has_the_signature_of_every_method(cls) -> None:
+    page = (_reference.FOLDER / "python.md").read_text()
+    section = page.partition(f"### `{cls.__name__}`\n")[2].partition("\n#")[0]
+
+    listed = re.findall(r"(?m)^- `(?:await )?(\w+)\(", section)
+
+    assert listed == [name for name in dir(cls) if not name.startswith("_") and callable(getattr(cls, name))]
 
 
 def test_it_lists_every_route_that_is_declared() -> None:
