@@ -42,6 +42,7 @@ What commands work on:
     http_client.py       the client of a node's HTTP port
     connecting.py        the client for commands that use the Python API
     offline.py           reads rows without a node
+    unserved.py          reads or opens the store in --data-dir if no node listens
     certificates.py      issues node certificates
 
 What commands print:

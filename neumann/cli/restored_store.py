@@ -13,10 +13,8 @@ from neumann.cli import settings
 from neumann.cli.call import Call
 from neumann.config import Config
 from neumann.env.local import was_shared
+from neumann.format.names import EMBEDDED_NODE_ID
 from neumann.remedy import UNKNOWN_ADMIN, NodeFlags, current_flags, shell_word
-
-EMBEDDED_NODE_ID = "embedded"
-"""The default id of a node that runs in an application."""
 
 
 def own_config(call: Call, root: str) -> Config | None:

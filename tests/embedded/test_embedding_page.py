@@ -4,6 +4,7 @@ test_cluster_life.py runs the examples that change a running cluster.
 """
 
 import sys
+from contextlib import nullcontext
 
 import pytest
 
@@ -34,7 +35,8 @@ def test_the_blocks_in_order(tmp_path):
         if block.language == "python":
             assert_shown(must([*here, sys.executable, "-W", "error", "-c", text]), results_in_comments(text))
         elif block.language == "console":
-            with neumann.sync.open(tmp_path / "data", shared=True):  # The page says that the store runs.
+            is_running = block.section != "One process"  # That section uses the store of an ended script.
+            with neumann.sync.open(tmp_path / "data", shared=True) if is_running else nullcontext():
                 for command, output in dialogue(text):
                     assert_shown(must([*here, "bash", "-ec", f"{command} 2>&1"]), output)
 

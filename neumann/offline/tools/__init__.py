@@ -12,7 +12,8 @@ csv_columns.py      infers which CSV columns are text
 csv_values.py       parses one CSV cell
 journal.py          the undo file of a revert
 list_jobs.py        lists the jobs of the queues by their state
-stopped_store.py    reads every acknowledged row of a stopped store
+store_files.py      reads every acknowledged row of a store from its files
+script_access.py    decides whether a command may open a stopped store
 streams.py          the files, pipes and devices that a user names
 inspect.py          decodes one file for display
 verify_directory.py reads every byte of a data directory

@@ -1,4 +1,4 @@
-"""Lists the jobs of queues for `neumann-admin jobs`, from a running node or a stopped store.
+"""Lists the jobs of queues for `neumann-admin jobs`, from a running node or a store's files.
 
 A job's state follows from the internal table that holds its row (see format/job_rows.py), as in `Queue.jobs`:
 
