@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from neumann.client.typed import compare, convert, schema, stored_values
+from neumann.client.typed import class_defaults, compare, convert, schema, stored_values
 from neumann.format.command import pack_value, unpack_value
 
 _COLLECTIONS = (list, tuple, deque, set, frozenset)
@@ -76,7 +76,7 @@ def trace(value: Any, stored: Any) -> Origin | None:
         return _trace_top_level(type(value), stored)
 
     try:
-        dumped = unpack_value(pack_value(convert.dump(value)))
+        dumped = unpack_value(pack_value(class_defaults.dump(value)))
     except Exception:  # A hook has created something that cannot be stored, which a write reports.
         return _trace_top_level(type(value), stored)
     if dumped == stored:

@@ -23,7 +23,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from pydantic import AfterValidator, AliasChoices, AliasPath, BaseModel, Field, SecretStr
 
-from neumann.client.typed import convert
+from neumann.client.typed import class_defaults
 from neumann.client.typed.models import Codec
 from neumann.errors import ModelMismatch
 from neumann.format.command import pack_value, unpack_value
@@ -396,4 +396,4 @@ def test_a_put_does_not_search_a_list_of_numbers_for_defaults():
     Part = make_dataclass("Part", [("count", int, 1)])
     Document = make_dataclass("Document", [("part", Part), ("vector", list[float])])
 
-    assert convert.dump(Document(Part(), Numbers([0.5]))) == {"part": {"count": 1}, "vector": [0.5]}
+    assert class_defaults.dump(Document(Part(), Numbers([0.5]))) == {"part": {"count": 1}, "vector": [0.5]}

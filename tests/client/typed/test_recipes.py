@@ -9,9 +9,10 @@ import dataclasses
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
+from functools import partial
 from itertools import count
 from pathlib import PurePath
-from typing import Annotated, Literal
+from typing import Annotated, Any, Literal
 from uuid import UUID, uuid4
 
 import pydantic
@@ -143,16 +144,19 @@ class Worker:
 
     def change(self, key, changes):
         """Replace the item with a copy that has the fields `changes(item)`."""
+        self._table.update(key, partial(self._changed, changes), keep_expiry=True)
 
-        def replace(row):
-            item = self._item_of(row)
-            return self._row_of(self._item_class(**vars(item) | changes(item)))
+    def backfill(self, changes):
+        """Change every item as `change` does."""
+        self._table.update_all(partial(self._changed, changes))
 
-        self._table.update(key, replace, keep_expiry=True)
+    def rewrite_all(self):
+        """Write back the very objects that were read."""
+        self._table.update_all(lambda row: row)
 
-    def rewrite(self, key):
-        """Write back the very object that was read."""
-        self._table.update(key, lambda row: row, keep_expiry=True)
+    def _changed(self, changes, row):
+        item = self._item_of(row)
+        return self._row_of(self._item_class(**vars(item) | changes(item)))
 
     def items(self):
         return {row.key: self._item_of(row.value) for row in self._table.scan()}
@@ -182,8 +186,7 @@ def test_old_and_new_workers_share_the_rows(db, recipe, library, place):
 
     for step in steps:
         if isinstance(step, Backfill):
-            for key in expected:
-                old.change(key, step.changes)
+            old.backfill(step.changes)
             continue
 
         # Each worker creates a row, and changes the one that the other has just written.
@@ -207,7 +210,7 @@ def test_a_backfill_stores_a_generated_default_that_old_workers_keep(db, library
     new = Worker(db, table, Release({"n": int, "token": (UUID, uuid4)}), library, place)
     old.create("ann", 1)
 
-    new.change("ann", lambda item: {})
+    new.backfill(lambda item: {})
     backfilled = new.items()
     old.change("ann", lambda item: {})
 
@@ -222,7 +225,7 @@ def test_a_backfill_stores_a_constant_default(db, library, place):
     Worker(db, table, Release({"n": int}), library, place).create("ann", 1)
     new = Worker(db, table, Release({"n": int, "m": (int, 7)}), library, place)
 
-    new.rewrite("ann")
+    new.rewrite_all()
 
     without_default = Worker(db, table, Release({"n": int, "m": int}, read=read_renamed), library, place)
     assert without_default.numbers() == {"ann": 7}
@@ -230,11 +233,20 @@ def test_a_backfill_stores_a_constant_default(db, library, place):
 
 @pytest.mark.parametrize(
     ("annotation", "default"),
-    [(str, None), (PurePath, PurePath("/")), (str, OldState.open), (tuple[str, ...], (OldState.open,))],
-    ids=["is-not-readable", "is-not-storable", "comes-back-changed", "an-item-comes-back-changed"],
+    [
+        pytest.param(str, None, id="is-not-readable"),
+        pytest.param(PurePath, PurePath("/"), id="is-not-storable"),
+        pytest.param(str, OldState.open, id="comes-back-changed"),
+        pytest.param(tuple[str, ...], (OldState.open,), id="an-item-comes-back-changed"),
+        pytest.param(Any, OldState.open, id="comes-back-in-its-plain-form"),
+        pytest.param(float, 2**63 - 1, id="comes-back-rounded"),
+    ],
 )
 def test_an_update_leaves_out_a_default_that_does_not_fit(db, annotation, default):
-    """Bug: `update` tried to store the default of `note: str = None`, and so refused every old row."""
+    """Bug: `update` tried to store the default of `note: str = None`, and so refused every old row.
+
+    It also refused `limit: float = sys.maxsize`, and turned an enum in a field of the type `Any` into text.
+    """
     table = uuid4().hex
     db.put(table, "ann", {"n": 1})
     model = dataclasses.make_dataclass("Item", [("n", int), ("note", annotation, default), ("m", int, 7)])

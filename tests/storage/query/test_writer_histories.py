@@ -16,7 +16,7 @@ import pydantic
 import pytest
 
 from neumann.client.sql_params import sql_params
-from neumann.client.typed import convert
+from neumann.client.typed import class_defaults, convert
 from neumann.errors import BadInput
 from neumann.storage.query.lookup import IndexCopy
 from tests.storage.query.written import written_by
@@ -114,7 +114,7 @@ class History:
         for key, row in self.rows.items():
             if self._rng.random() < share:
                 # COALESCE would replace a stored None too, as the guide says.
-                rewritten = convert.dump(convert.load(model, row))
+                rewritten = class_defaults.dump(convert.load(model, row))
                 self.rows[key] = {name: value for name, value in rewritten.items() if value is not None}
 
     def _insert(self, names):
