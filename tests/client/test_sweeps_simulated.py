@@ -10,6 +10,7 @@ from collections import Counter
 import pytest
 
 from neumann import Extend
+from neumann.client import find
 from neumann.client.typed import bulk
 from neumann.errors import ConditionFailed
 from tests.campaigns.transactions import scenario
@@ -18,7 +19,7 @@ from tests.sim.keeping import form
 from tests.sim.world import World
 
 KEYS = [f"{n:02}" for n in range(48)]
-BATCH_ROWS = 8
+BATCH_ROWS = 4
 WRITERS = 3
 LIFETIME_S = 25.0  # longer than a run
 TIMEOUT_S = 60.0  # long enough that every write learns its outcome
@@ -30,6 +31,7 @@ pytestmark = pytest.mark.integration
 @pytest.fixture(autouse=True)
 def small_batches(monkeypatch):
     monkeypatch.setattr(bulk, "PAGE_ROWS", BATCH_ROWS)
+    monkeypatch.setattr(find, "PAGE_ROWS", BATCH_ROWS)  # `delete_all` writes a batch for each page.
 
 
 def simulate(seed, script):
@@ -60,7 +62,7 @@ async def disturbed(world, sweep, write):
 
     def progress(total):
         if not totals:  # The delay lets the cut fall into any step of the next batch.
-            world.loop.call_later(world.random("failover").uniform(0, 0.02), cut_off_leader)
+            world.loop.call_later(world.random("failover").uniform(0, 0.005), cut_off_leader)
         totals.append(total)
 
     totals = []

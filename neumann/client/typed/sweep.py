@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from neumann.client import arguments, reads, writes
 from neumann.client.find import PageReader, StoredRow
+from neumann.client.row_cache import Version
 from neumann.client.rows import revision_of
 from neumann.client.transport import Transport
 from neumann.client.typed.bulk import Batch, halves, leaves_doubt, name_row, report
@@ -137,8 +138,13 @@ class Sweep:
         self._last_seen = after
         self._last_finished = after  # No row up to this key is left to write.
         self._last_sent = ""  # The last key of the write in flight, if there is one.
+        self._has_conflicted = False
 
     # --- what a subclass decides -----------------------------------------------------------------
+
+    def collect_batch(self) -> None:
+        """Take at least one row from `_unseen`, and put the changes of those rows into `_pending`."""
+        raise NotImplementedError
 
     def replacement(self, key: str, stored: bytes) -> bytes | None:
         """Return a row's new packed value, or None to delete it. Raise _Unchanged to leave it."""
@@ -184,23 +190,6 @@ class Sweep:
             self._unseen.extend(await self.selection.read())
         return bool(self._unseen)
 
-    def collect_batch(self) -> None:
-        """Decide what becomes of the next rows, until they fill a batch or the page ends."""
-        batch = Batch[_Change](self._transport.context.monotonic_s)
-        is_full = False
-        while self._unseen and not is_full:
-            key, stored, revision, _ = self._unseen.popleft()
-            self._last_seen = key
-            try:
-                packed = self.replacement(key, stored)
-            except _Unchanged:
-                is_full = batch.is_due()
-            else:
-                is_full = batch.add(_Change(key, revision, packed), len(packed or ""))
-
-        if batch.rows:
-            self._pending.append(batch.rows)
-
     async def write(self) -> ContendedRow | None:
         """Write the batch up to its next contended row, and return that. Return None at its end."""
         while self._pending:
@@ -237,6 +226,7 @@ class Sweep:
             await self._transport.commit(command.batch(operations))
         except ConditionFailed:
             self._last_sent = ""
+            self._has_conflicted = True
             return await self._cut_at_conflicts(changes)
         except BadInput as error:
             self._last_sent = ""
@@ -262,7 +252,7 @@ class Sweep:
             for change, version in zip(changes, versions, strict=True)
             if revision_of(version) != change.revision
         }
-        if not outdated:  # An expiry record has changed, or the leader is about to expire a row.
+        if not outdated:  # An expiry record was not as expected, or the leader is about to expire a row.
             return halves(changes)
 
         parts: list[list[_Change] | str] = []
@@ -274,6 +264,12 @@ class Sweep:
 
 class DeleteAll(Sweep):
     """One `delete_all`."""
+
+    def collect_batch(self) -> None:
+        changes = [_Change(key, revision, None) for key, _, revision, _ in self._unseen]
+        self._unseen.clear()
+        self._pending.append(changes)
+        self._last_seen = changes[-1].key
 
     def replacement(self, key: str, stored: bytes) -> None:
         return None
@@ -302,6 +298,23 @@ class UpdateAll(Sweep):
         super().__init__(transport, codec, **options)
         self._function = function
 
+    def collect_batch(self) -> None:
+        """Call the function for the next rows, until they fill a batch or the page ends."""
+        batch = Batch[_Change](self._transport.context.monotonic_s)
+        is_full = False
+        while self._unseen and not is_full:
+            key, stored, revision, _ = self._unseen.popleft()
+            self._last_seen = key
+            try:
+                packed = self.replacement(key, stored)
+            except _Unchanged:
+                is_full = batch.is_due()
+            else:
+                is_full = batch.add(_Change(key, revision, packed), len(packed))
+
+        if batch.rows:
+            self._pending.append(batch.rows)
+
     def replacement(self, key: str, stored: bytes) -> bytes:
         try:
             value = self._apply(self._function, key, stored)
@@ -328,17 +341,21 @@ class UpdateAll(Sweep):
 
         A model writes the fields in its own order, which depends on the defaults that it had to fill in.
         """
-        if self._codec.model is None or len(packed) != len(stored):
+        # Another order leaves the sum of the bytes. That test is quick, and also tells 1 from 1.0 and True.
+        if self._codec.model is None or sum(packed) != sum(stored):
             return False
-        # Compare the bytes too, because 1 equals True.
-        if unpack_value(packed) != unpack_value(stored) or sorted(packed) != sorted(stored):
+        if unpack_value(packed) != unpack_value(stored):
             return False
         return packed == pack_value(self._apply(lambda value: value, key, stored))
 
     async def _operations(self, changes: list[_Change]) -> list[command.Operation]:
         table = self._codec.table
         record_keys = [command.expiry_key(table, change.key) for change in changes]
-        records = await self._transport.read_many([(EXPIRY_TABLE, key) for key in record_keys], stale=False)
+        # Until a batch fails, assume that no row has an expiry record. The batch checks that.
+        records: list[Version] = [None] * len(changes)
+        if self._has_conflicted:
+            addresses = [(EXPIRY_TABLE, record_key) for record_key in record_keys]
+            records = await self._transport.read_many(addresses, stale=False)
 
         operations: list[command.Operation] = []
         kept_records = []
