@@ -77,6 +77,7 @@ GROUPS = {
     "costs that must not grow": (
         "put_calls",
         "single_calls",
+        "bulk_writes",
         "deleted_rows",
         "short_runs",
         "watchers",
