@@ -7,6 +7,7 @@ To replicate and back it up, pass `peers` and `protect` to `open`, as fastapi_se
 
 import asyncio
 import logging
+import math
 import os
 import signal
 from collections.abc import AsyncIterator
@@ -70,8 +71,10 @@ app = FastAPI(lifespan=lifespan)
 
 @app.post("/users/{email}")
 async def sign_up(email: str, request: Request) -> User:
-    if await db.increment("sign_ups", request.client.host if request.client else "local", expires_in=60) > 10:
-        raise HTTPException(429, "at most 10 attempts a minute")
+    host = request.client.host if request.client else "local"
+    if await db.increment("sign_ups", host, expires_in=60) > 10:
+        wait_s = math.ceil(await db.expires_in("sign_ups", host) or 0)
+        raise HTTPException(429, "at most 10 attempts a minute", {"Retry-After": str(wait_s)})
     user = User(uuid4(), email, datetime.now(UTC))
 
     async def create(tx: neumann.Transaction) -> None:
