@@ -437,3 +437,24 @@ def test_the_command_for_a_value_survives_the_shell_and_reverts_only_its_line(ad
 
     expected = ["old"] * int(count) + ["good"] * 2
     assert [row.value for row in db.scan(table)] == [{field: value, "edit": 1} for value in expected]
+
+
+def test_a_revert_warns_of_permanent_rows_in_the_table_of_the_locks(run, db, root, tmp_path):
+    """Bug: it left an application's own rows in that table out, without a word."""
+    since = db.put("locks", "front", "shut")
+    with db.lock("nightly"):
+        until = db.put("locks", "front", "open")
+    window = "--from", since, "--to", until
+    repository = neumann.Repository(root / "backups", encryption_key_file=root / "key")
+
+    preview = run("revert", *window)
+    done = run("revert", *window, "--confirm", "--undo-file", tmp_path / "undo.jsonl", "--format", "json")
+    result = db.revert(repository.diff(since, until))
+
+    [warning] = result.warnings
+    assert "'front'" in warning
+    assert "nightly" not in warning
+    assert warning in preview.out
+    assert done.json["warnings"] == [f"Warning: {warning}"]
+    assert warning in run("diff", *window).err
+    assert db.get("locks", "front").value == "open"

@@ -59,6 +59,7 @@ def test_lifetimes_survive_in_an_empty_store_and_in_the_same_one(admin, tmp_path
             assert export_all(admin, directory, tmp_path / "after.jsonl") == pytest.approx(before, rel=0.1)
             assert ended.code == 0
             assert ended.err.count(EXPIRY_TABLE) == 1
+            assert "warning" not in ended.err
             assert [running.value for running in store.queue("mail").jobs("running")] == ["running"]
             with store.queue("mail").take(wait_s=30) as waiting:
                 assert waiting.value == "waiting"
@@ -66,6 +67,27 @@ def test_lifetimes_survive_in_an_empty_store_and_in_the_same_one(admin, tmp_path
         # The holders still have the lock and the job. Otherwise these calls would raise LockLost.
         lock.close()
         job.close()
+
+
+def test_overwrite_reports_the_permanent_rows_that_it_leaves_out(admin, tmp_path):
+    """Bug: it counted an application's changed row in the table of the locks as "already there"."""
+    path = tmp_path / "rows.jsonl"
+    rows = [{"table": LOCK_TABLE, "key": key, "value": "shut"} for key in ("back", "front")]
+    path.write_text("\n".join(map(json.dumps, rows)))
+    command = "import", path, "--data-dir", tmp_path / "data"
+    with neumann.sync.open(tmp_path / "data", shared=True) as db:
+        db.put(LOCK_TABLE, "front", "open")
+
+        as_text = admin(*command, "--overwrite")
+        as_json = admin(*command, "--overwrite", "--format", "json")
+        without_overwrite = admin(*command, "--format", "json")
+
+        assert [row.value for row in db.scan(LOCK_TABLE)] == ["shut", "open"]
+
+    assert as_text.out == "1 row written, 1 left out in a reserved table\n"
+    assert "line 2: warning: 'front'" in as_text.err
+    assert as_json.json["left_out"] == len(rows)
+    assert without_overwrite.json["left_out"] == 0
 
 
 def test_a_file_of_only_expiry_records_is_not_refused_as_empty(admin, tmp_path):

@@ -91,6 +91,34 @@ def test_an_invalid_selection_is_refused(log, arguments):
         log.repo().history(**arguments)
 
 
+def test_a_selection_of_all_tables_warns_of_the_permanent_rows_in_the_table_of_the_locks(log):
+    job = log.open("job.py")
+    holder = log.open("holder.py")
+    start = log.write(NO_SESSION, Put("locks", "deleted", 1), Put("locks", "same", 1))
+
+    # The job changes only rows in that table. One of its writes fails, and one changes no value.
+    log.write(job, Delete("locks", "deleted", if_revision=start))
+    log.write(job, Put("locks", "inserted", 1), Put("locks", "same", 1))
+    log.write(job, Put("locks", "failed", 1, if_revision=start))
+
+    # A real lock is renewed, and then deleted by hand.
+    revision = log.write(holder, Put("locks", "real", {}, if_absent=True, expires_in=60))
+    log.write(holder, Extend("locks", "real", revision, 60))
+    log.write(holder, Delete("locks", "real"))
+    repo = log.repo()
+
+    def keys_in_warnings(changes):
+        assert list(changes) == []
+        return re.findall(r"'(\w+)'", " ".join(changes.warnings))
+
+    assert keys_in_warnings(repo.diff(start)) == ["deleted", "inserted"]
+    assert keys_in_warnings(repo.diff(start, prefix="i")) == ["inserted"]
+    assert keys_in_warnings(repo.diff(start, tables=["t"])) == []
+    assert keys_in_warnings(repo.history(writer="job.py")) == ["deleted", "inserted", "same"]
+    assert keys_in_warnings(repo.history(writer="job.py", only="deleted")) == ["deleted"]
+    assert keys_in_warnings(repo.history(writer="holder.py")) == []
+
+
 def test_the_list_counts_attempts_and_the_summary_counts_changes(log, history):
     job = log.open("job.py")
     renewal = log.open("renew.py")

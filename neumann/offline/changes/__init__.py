@@ -23,6 +23,7 @@ Diff and history:
 What to read:
     bounds.py          resolves a bound to a state
     log_window.py      finds and checks the log that a history reads
+    reserved.py        warns about an application's rows in the table of the locks
     earlier.py         warns about the log before the window
     selection.py       selects rows by table and key
     filters.py         selects changes by kind, fields and value

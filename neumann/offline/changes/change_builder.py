@@ -14,6 +14,7 @@ from neumann.offline.changes.adjacent import Wanted
 from neumann.offline.changes.filters import Filter
 from neumann.offline.changes.jobs import jobs_in
 from neumann.offline.changes.names import Names
+from neumann.offline.changes.reserved import LeftOut, reserved_changes
 from neumann.offline.changes.selection import RowSelection
 from neumann.offline.changes.states import read_state
 from neumann.offline.changes.trace import AppliedEntry
@@ -38,7 +39,8 @@ _ROWS_WORTH_A_SCAN = 1000
 class ChangeBuilder:
     """Turns replayed entries into changes, and passes on those that the filter accepts.
 
-    `accepted` and `rejected` count the changes that the filter has seen.
+    `accepted` and `rejected` count the changes that the filter has seen. `left_out` has those that it would
+    accept in the table of the locks.
     """
 
     def __init__(
@@ -51,6 +53,7 @@ class ChangeBuilder:
     ) -> None:
         self.accepted = 0
         self.rejected = 0
+        self.left_out = LeftOut()
         self._selection = selection
         self._filter = change_filter
         self._names = names
@@ -65,6 +68,9 @@ class ChangeBuilder:
         may_expire = self._selection.key is not None or self._expiry_records.may_exist(entry)
         if not self._selection.has_session(entry.session):
             return
+
+        for change in reserved_changes(entry, self._selection):
+            self.leave_out(change)
 
         selected = self._offer_changes(entry, may_expire)
         if self._consume_jobs and (selected or self._selection.has_jobs) and (jobs := jobs_in(entry.written)):
@@ -125,6 +131,11 @@ class ChangeBuilder:
             self.accepted += len(selected)
             self._consume(selected, other_tables)
         return selected
+
+    def leave_out(self, change: Change) -> None:
+        """Count a change in the table of the locks, unless the filter rejects it anyway."""
+        if self._filter.accepts(change):
+            self.left_out.add(change)
 
     def _reject(self, change: Change) -> None:
         """Count a rejected change, and collect the field names that `explain_rejections` may need."""

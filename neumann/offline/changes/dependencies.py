@@ -13,9 +13,10 @@ from collections.abc import Iterator, Sequence
 from neumann.backup.archive.catalog import Catalog, LogPart
 from neumann.backup.replay.log_frames import frames_in
 from neumann.format import command
-from neumann.format.command import CHECK, EXPIRY_TABLE, Command, split_row_key
+from neumann.format.command import CHECK, EXPIRY_TABLE, LOCK_TABLE, Command, split_row_key
 from neumann.format.frame import HEADER_BYTES, Kind
 from neumann.offline.changes.jobs import is_waiting_job
+from neumann.offline.changes.reserved import keys_without_lease
 from neumann.offline.changes.selection import RowSelection
 from neumann.storage.machine.apply import Step, has_conditions, steps_of
 
@@ -66,16 +67,20 @@ def _is_plain_write_elsewhere(entry: object, selection: RowSelection) -> bool:
     """
     match entry:
         case (command.PUT | command.DELETE, table, key, None, _, _, _) if type(table) is type(key) is str:
-            return table != EXPIRY_TABLE and not selection.has(table, key)
+            return table not in (EXPIRY_TABLE, LOCK_TABLE) and not selection.has(table, key)
     return False
 
 
 def _observed_rows(entry: Command, writes: list[Step], selection: RowSelection) -> list[str]:
     """Return the `_row_id` of each row that is read to describe this entry's changes.
 
-    There are none unless the entry may change a selected row.
+    There are none unless the entry may change a selected row, or one that reserved.py warns about.
     """
-    selected = []
+    selected = [
+        command.expiry_key(LOCK_TABLE, key)
+        for key in keys_without_lease({address for _, address, _, _ in writes})
+        if selection.leaves_out(LOCK_TABLE, key)
+    ]
     removed_records = []
     for _, address, _, packed in writes:
         table, key = split_row_key(address)

@@ -17,18 +17,21 @@ from neumann.format.command import (
     CHECK,
     DELETE,
     EXPIRY_TABLE,
+    LOCK_TABLE,
     PUT,
     Operation,
     expiry_key,
     is_expiry,
     is_internal_table,
     read_expiry_record,
+    row_key,
 )
 from neumann.format.ids import Timeline
 from neumann.format.naming import UNNAMED, ProgramRun, read_naming
 from neumann.offline.changes.jobs import is_waiting_job
 from neumann.offline.changes.log_window import LogWindow
 from neumann.offline.changes.names import Names, commands_in
+from neumann.offline.changes.reserved import keys_without_lease
 from neumann.progress import Progress
 
 
@@ -126,17 +129,28 @@ def _writes_of(command: Any, with_jobs: bool) -> tuple[int, list[tuple[int, str]
         # HOT PATH. This runs for every entry of the window, so it saves the call of `operations_of`.
         rows = value if op == BATCH else [(op, table, key, condition, value)]
         has_expiry_records = False
+        has_lock_rows = False
         for op, table, key, _, _ in rows:
             is_job = with_jobs and op == PUT and is_waiting_job(table, key)
             if is_job or (op in (PUT, DELETE) and not is_internal_table(table)):
                 writes.append((op, table))
+            elif table == LOCK_TABLE:
+                has_lock_rows = True
             has_expiry_records |= table == EXPIRY_TABLE and op != CHECK
         if has_expiry_records:
             writes += _expiry_only_writes(rows)
+        if has_lock_rows:
+            writes += _reserved_writes(rows)
         return int(session), writes
     except AttributeError, TypeError, ValueError:
         # A command that cannot be decoded changed nothing (rule R3 in docs/internals/architecture.md).
         return 0, []
+
+
+def _reserved_writes(rows: Sequence[Operation]) -> list[tuple[int, str]]:
+    """Return the writes to the table of the locks that no lock has made. A history warns about them."""
+    written = {row_key(table, key): op for op, table, key, _, _ in rows if op in (PUT, DELETE)}
+    return [(written[row_key(LOCK_TABLE, key)], LOCK_TABLE) for key in keys_without_lease(written)]
 
 
 def _expiry_only_writes(rows: Sequence[Operation]) -> list[tuple[int, str]]:

@@ -155,8 +155,9 @@ class Traffic:
 
 
 def answer(changes):
-    """Return everything that a result of `diff` or `history` reports, apart from its notes."""
-    return [(change, change.kind) for change in changes], changes.transient, changes.split_transactions()
+    """Return everything that a result of `diff` or `history` reports, apart from its other notes."""
+    rows = [(change, change.kind) for change in changes]
+    return rows, changes.transient, changes.split_transactions(), changes.warnings
 
 
 @pytest.mark.integration
