@@ -32,6 +32,7 @@ UNAVAILABLE, REFUSED, NOT_FOUND = Unavailable.exit_code, RefusedByState.exit_cod
 READS = {
     "get": (("get", "t", "a"), '"first"'),
     "tables": (("tables",), "doomed"),
+    "tables --counts": (("tables", "--counts", "--format=json"), '"rows": {"doomed": 1, "t": 2}'),
     "scan": (("scan", "t"), '"second"'),
     "stats": (("stats",), "total_entries"),
     "jobs": (("jobs", "--format=json"), '"failed": 1'),
@@ -141,7 +142,7 @@ READS_AND_WRITES = Outcomes(writes=0, questions=UNAVAILABLE)
 ONLY_READS = Outcomes(writes=UNAVAILABLE, questions=UNAVAILABLE)
 MEMBER = ONLY_READS._replace(
     failed_reads=dict.fromkeys(READS, UNAVAILABLE)
-    | dict.fromkeys(("get", "tables", "query", "export"), REFUSED)
+    | dict.fromkeys(("get", "tables", "tables --counts", "query", "export"), REFUSED)
 )
 NO_STORE = ONLY_READS._replace(
     failed_reads=dict.fromkeys(READS, UNAVAILABLE) | dict.fromkeys(("query", "export"), NOT_FOUND)
@@ -215,7 +216,7 @@ def assert_written(data, backups):
 def test_the_files_give_the_output_of_the_node(admin, tmp_path):
     options = "--data-dir", tmp_path / "data"
     commands = [
-        ("tables",),
+        ("tables", "--counts"),
         ("scan", "a/b ü", "--reverse", "--limit", 2, "--stop", "z", "--format=json"),
         ("scan", "a/b ü", "--prefix", "b"),
         ("get", "a/b ü", "bytes", "--format=json"),
@@ -235,6 +236,10 @@ def test_the_files_give_the_output_of_the_node(admin, tmp_path):
     assert list(stats) == list(node_stats)
     for name in ("total_entries", "content_digest", "snapshot_index", "tables", "store_bytes", "node_id"):
         assert stats[name] == node_stats[name], name
+
+    own, internal = (part.splitlines()[1:] for part in from_node[0].split("\n\n"))
+    assert [line.rsplit(maxsplit=1) for line in own] == [["a/b ü", "4"], ["doomed", "1"], ["t", "2"]]
+    assert ["neumann_expiry", "4"] in [line.split() for line in internal]
 
 
 # --- writing -------------------------------------------------------------------------------------
