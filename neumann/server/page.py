@@ -15,7 +15,15 @@ from importlib.resources import files
 from neumann.config import Config
 from neumann.node.admin.inputs import Inputs
 from neumann.node.node import Node
-from neumann.remedy import NodeFlags, admin_command, another_node, current_flags, explain_config, using_flags
+from neumann.remedy import (
+    WITHOUT_STORE,
+    NodeFlags,
+    admin_command,
+    another_node,
+    current_flags,
+    explain_config,
+    using_flags,
+)
 from neumann.server.http import Response
 from neumann.server.request import Request
 from neumann.server.routes import HTML, route
@@ -65,7 +73,8 @@ def _command_parts(config: Config) -> dict[str, str]:
     """Return the markup for each marker in index.html that stands for a command or its options."""
     flags = current_flags().public()
     calling = flags._replace(token_file="TOKEN_FILE") if _needs_token_option(config, flags) else flags
-    options = {name: calling.options_for(name) for name in _COMMANDS_OF_SCRIPTS}
+    # The commands without a store are listed so that `withTokenOption` adds nothing to them.
+    options = {name: calling.options_for(name) for name in (*_COMMANDS_OF_SCRIPTS, *sorted(WITHOUT_STORE))}
     options["restore"] = flags.options_for("restore")  # The nodes are stopped, so it needs no token.
 
     texts = {

@@ -361,17 +361,18 @@ def test_failed_jobs_lead_to_their_errors_and_to_their_retry(browser, store):
 
     # On a phone, the error is in sight, and the focus has moved with the view.
     # Bug: a list of tables that arrived after the rows pushed them out of the window.
+    # Bug: the focus stayed on the tab, which the page had scrolled out of sight.
     browser.resize(*PHONE)
     browser.run(
         """const fetchNow = fetch;
         const pause = (url) => new Promise(done => setTimeout(done, /kv$/.test(url) ? 300 : 0));
         window.fetch = (url, options) => pause(url).then(() => fetchNow(url, options))"""
     )
-    browser.click("#queues tr:last-child a")
+    browser.type("#queues tr:last-child a", ENTER)
     browser.wait("rows.checkVisibility() && rows.rows.length == 1 && internal.checkVisibility()")
     assert 'no server for <b>"mail" & co' in browser.run("return rows.rows[0].cells[1].innerText")
     assert browser.is_in_sight("#rows td:nth-child(2)")
-    assert browser.run("return document.activeElement.innerText") == "Data"
+    assert browser.is_in_sight("#rows :focus")
 
     # The copied command is still selected in the other view, which once kept every row closed.
     _, job = open_first_row(browser)

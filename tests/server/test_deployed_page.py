@@ -9,7 +9,7 @@ import pytest
 
 import neumann
 from tests.server.browser import ENTER
-from tests.support import programs
+from tests.support import bucket, programs
 from tests.support.cluster import BIN, Cluster, must
 from tests.support.nginx import nginx
 from tests.support.ports import free_ports
@@ -58,13 +58,20 @@ def test_behind_tls_and_a_reverse_proxy(browser, tmp_path):
             assert "first" in browser.run("return rows.innerText")
 
 
-def test_with_a_repository_on_s3(browser, bucket, tmp_path, monkeypatch):
-    for name, value in bucket.environ.items():
-        monkeypatch.setenv(name, value)
-    location = f"s3://backups/{tmp_path.name}"
-    neumann.Repository(location).create()
+@pytest.fixture
+def location(tmp_path, monkeypatch):
+    """A new repository on a local S3 server, which the environment names."""
+    (tmp_path / "bucket").mkdir()
+    with bucket.serving(tmp_path / "bucket") as server:
+        for name, value in server.environ.items():
+            monkeypatch.setenv(name, value)
+        url = f"{bucket.LOCATION}/shop"
+        neumann.Repository(url).create()
+        yield url
 
-    with Cluster(tmp_path, ["n1"], {"backup": {"protect": location}}, is_closed=False) as cluster:
+
+def test_through_tls_with_a_repository_on_s3(browser, location, tmp_path):
+    with Cluster(tmp_path, ["n1"], {"backup": {"protect": location}}, is_closed=True) as cluster:
         [member] = cluster.members
         cluster.start("--bootstrap")
         member.must_request("PUT", "/kv/orders/1", "good")
@@ -74,13 +81,17 @@ def test_with_a_repository_on_s3(browser, bucket, tmp_path, monkeypatch):
 
         # Changes reads the log from the bucket.
         browser.open(f"{member.admin_url}/#changes?table=orders")
+        browser.wait("location.protocol == 'https:' && !login.hidden")
+        browser.press(member.credentials.token + ENTER)
         browser.wait("groups.innerText.includes('updated')")
 
         # The command of a backup restores it.
         browser.click("a[href='#overview']")
         browser.wait("reach.innerText.includes('Restorable') && backups.innerText.includes('nightly')")
         browser.click("#backups button")
-        command = browser.wait("command.innerText")
+        browser.click("#how .copy")
+        browser.wait("how.querySelector('.copy').innerText == 'Copied'")
+        command = browser.clipboard()
         member.stop()
         must(["bash", "-c", f"'{BIN}'/{command}"], dict(os.environ))
         cluster.start()
@@ -88,3 +99,9 @@ def test_with_a_repository_on_s3(browser, bucket, tmp_path, monkeypatch):
 
         # A bucket is listed rarely, but the new timeline shows without a reload.
         browser.wait("picture.querySelectorAll('.label').length == 2")
+
+        # The table has a new backup by the time that it is called complete.
+        browser.wait("verdict.innerText == 'SAFE'")
+        browser.type("#backup-now", ENTER)
+        backup_id = browser.wait("/^backup (.+) is complete/.exec(done.innerText)?.[1]")
+        assert backup_id in browser.run("return backups.innerText")

@@ -50,12 +50,12 @@ def shown_window(browser):
 
 
 def test_the_window_keeps_its_start_after_a_backup(browser, cluster):
-    """Bug: until the next listing, the window began at the new backup."""
+    """Bug: until the next listing, the window began at the new backup, which was called complete."""
     member = cluster["n1"]
     with browser.blocking(LISTING):
         write_and_archive(member)
         browser.click("#backup-now")
-        backup_id = browser.wait("/^backup (.+) is complete/.exec(done.innerText)?.[1]")
+        backup_id = browser.wait("/^backup (\\S+) /.exec(done.innerText)?.[1]")
 
         def reported_backup():
             protection = member.status()["protection"]
@@ -66,9 +66,11 @@ def test_the_window_keeps_its_start_after_a_backup(browser, cluster):
         wait_for_poll(browser)
         first, _ = shown_window(browser)
         assert first < backup_time
+        assert "complete" not in texts(browser, "#done")[0]
 
-    # Once the backup is listed, the window follows the leader's again.
-    browser.wait(f"backups.innerText.includes('{backup_id}')")
+    # Once the backup is listed, it is complete, and the window follows the leader's again.
+    browser.wait("done.innerText.endsWith(' is complete')")
+    assert backup_id in texts(browser, "#backups")[0]
     with browser.blocking(LISTING):
 
         def ends_after_the_backup():

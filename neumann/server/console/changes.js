@@ -93,7 +93,8 @@ async function requestSummary(query, note, { isRepeated = false } = {}) {
     if (controller.signal.aborted) return null;
     if (isOutage(error) && !isRepeated) outdatedViews.add("changes");
     awaitsRepository = ["not_found", "unavailable"].includes(error.body?.code);
-    if (awaitsRepository && !isRepeated) listAgainSoon(); // the next listing that succeeds repeats the request
+    // The next listing that succeeds repeats the request.
+    if (awaitsRepository && !isRepeated) listWithin(LISTING_EVERY_MS);
     note.className = "trouble";
     setText(note, `The changes cannot be shown: ${visibleLines(error.message)}`);
     return null;
@@ -420,8 +421,7 @@ function showRevert(options) {
   const hasNul = words.some((word) => word.includes("\0")); // a shell would cut the name short
   if (hasNul) setText(byId("selection-warning"), NO_COMMAND);
   byId("revert").hidden = !options.length || hasNul;
-  const parts = words.flatMap((word) => [" ", element("span", {}, quoted(word))]); // no line break inside an option
-  byId("revert-command").replaceChildren(...(byId("revert").hidden ? [] : parts.slice(1)));
+  showCommand(byId("revert-command"), byId("revert").hidden ? "" : words.map(quoted).join(" "));
   setText(byId("revert-token"), tokenAdvice("revert", "write"));
 }
 

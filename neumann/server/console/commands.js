@@ -38,10 +38,30 @@ function tokenAdvice(name, role) {
   return placeholder ? `Replace ${placeholder} with a file that holds a token with the role ${role}.` : "";
 }
 
-function commandBox(command) {
-  const copy = element("button", { className: "copy" }, "Copy");
-  return element("div", { className: "command" }, element("pre", {}, command), copy);
+// Adds the placeholder for a token to a command that the node has built, if it needs one. The node does not know where
+// the operator keeps a token of its tokens_file. The option follows the command's name, because none may follow "--".
+function withTokenOption(command) {
+  if (command.includes(" --token-file ")) return command;
+  // A line may have several commands. Quoted text is matched only to skip it.
+  return command.replace(/"'"|'[^']*'|(?:^|&& )neumann-admin ([\w-]+)/g, (found, name) => {
+    const placeholder = name && (optionsOf(name) ?? optionsOf("jobs"))["--token-file"];
+    return placeholder ? `${found} --token-file ${placeholder}` : found;
+  });
 }
+
+// Puts a command into a <pre>. Each word is an element, so that a line does not break at the hyphens of an option.
+function showCommand(target, command) {
+  const words = (text) => text.split(" ").flatMap((word) => [" ", element("span", {}, word)]);
+  rebuildFrom(command, target, (text) => (text ? words(text).slice(1) : []));
+}
+
+function commandBox(command) {
+  const text = element("pre", {});
+  showCommand(text, command);
+  return element("div", { className: "command" }, text, element("button", { className: "copy" }, "Copy"));
+}
+
+showCommand(byId("rejoin-command"), byId("rejoin-command").textContent); // page.py has put it there as plain text
 
 // A Copy button copies the text of the element before it.
 // The clipboard API exists only on HTTPS and localhost; copying a selection works everywhere.

@@ -170,6 +170,14 @@ async function readPrefixHint({ table, prefix }, { rows }, signal) {
 // A link may lack the number of a later page.
 const pageNumber = ({ start, page }) => (start ? Math.max(2, parseInt(page) || 0) : 1);
 
+// Scrolls to the first row, and moves the focus there, because the tab that has it may be out of sight then.
+function revealFirstRow() {
+  const [row] = byId("rows").rows;
+  if (!row || byId("data-view").contains(document.activeElement)) return; // the user has not waited for the rows
+  row.scrollIntoView({ block: "nearest" });
+  row.querySelector("button").focus({ preventScroll: true });
+}
+
 function showPage(place, { isNewView }) {
   if (gridLink(place) !== shownLink) byId("prefix").value = place.prefix ?? "";
   const hasFailedJobs = place.table === FAILED_JOBS_TABLE;
@@ -186,7 +194,7 @@ function showPage(place, { isNewView }) {
       const row = [...rows, open].find((each) => each?.key === key);
       return row && { title: keyText(key), json: indentedJson(row.value), position: rows.indexOf(row) };
     };
-    if (scrollsToFirstRow) byId("rows").rows[0]?.scrollIntoView({ block: "nearest" });
+    if (scrollsToFirstRow) revealFirstRow();
 
     const keys = storedPrefix === (place.prefix ?? "") ? "" : " of the tuple keys with this prefix";
     const note = `Page ${pageNumber(place)}${keys}. Select a row to see its whole value.`;

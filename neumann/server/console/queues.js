@@ -53,7 +53,7 @@ function showQueues(metrics) {
 
   const failing = [...queues].filter(([, jobs]) => jobs.failed).map(([label]) => labelText(label));
   byId("failed-jobs").hidden = !failing.length;
-  setText(byId("failed-jobs-command"), adminCommand("jobs", "--failed"));
+  showCommand(byId("failed-jobs-command"), adminCommand("jobs", "--failed"));
   setText(byId("failed-jobs-token"), tokenAdvice("jobs", "read"));
   rebuildFrom(failing.map(retryCommand), byId("retry-commands"), (commands) => commands.map(commandBox));
   setText(byId("retry-token"), tokenAdvice("jobs", "write"));
