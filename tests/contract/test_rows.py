@@ -221,6 +221,22 @@ def test_a_query(db):
     assert db.query("SELECT n + ? FROM queried", (1,)).rows == [(42,)]
 
 
+def test_a_table_without_a_model_exists_for_sql_once_it_is_opened(db, name):
+    """Bug: a statement failed once the last row of one of its tables was deleted."""
+    sql = f'SELECT count(why) FROM "{name}"'
+    db.put(name, "ann", {"why": "spam"})
+    db.delete_all(name)
+
+    with pytest.raises(BadInput, match=r"db\.table"):
+        db.query(sql)
+    db.table(name)
+    assert db.query(sql).rows == [(0,)]
+
+    db.drop_table(name)
+    with pytest.raises(BadInput):
+        db.query(sql)
+
+
 def test_the_values_of_a_template_are_parameters(db):
     key = "' OR 1 --"
     db.put("templated", key, {"n": 41})

@@ -29,11 +29,20 @@ def test_a_client_works_before_and_after_the_upgrade_of_its_node(tmp_path, tmp_p
         with neumann.sync.connect(member.address) as db:
             assert [row.value for row in db.get_many("t", ["a", "b"])] == [1, 2]
 
+            # A table without a model changes no query. The old node refuses an empty one, and does not guess.
+            db.table("t")
+            db.table("refunds")
+            refunded = "SELECT (SELECT sum(value) FROM refunds) FROM t"
+            assert db.query("SELECT count(*) FROM t").rows == [(2,)]
+            with pytest.raises(BadInput, match="refunds"):
+                db.query(refunded)
+
             # The same client works once the node is upgraded.
             member.stop()
             member.start()
             cluster.wait_serving()
             assert [row.value for row in db.get_many("t", ["a", "b"])] == [1, 2]
+            assert db.query(refunded).rows == [(None,), (None,)]
 
         # So does a client that is not upgraded yet.
         script = (

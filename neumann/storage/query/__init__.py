@@ -16,6 +16,7 @@ Running a statement:
 Columns:
     columns.py       the columns of a table, and their cells
     star.py          all columns of a table, for SELECT *
+    empty_tables.py  the columns of a table that has neither rows nor a model
     affinity.py      which columns are declared INTEGER
     spelling.py      names that differ only in case
 
@@ -27,6 +28,7 @@ What values mean:
     nested_times.py  the same inside nested values
     mistakes.py      refuses a comparison that takes a text for a number
     scopes.py        which stored column a name stands for
+    grammar.py       which words are operands, aliases and aggregates
     ambiguity.py     refuses a result that depends on whether a text is a number
     usage.py         how a statement uses a column, which saves most of those checks
 

@@ -23,7 +23,7 @@ class RunAssumptions:
 
     reason                                    correction
     a table has its name in another case      it joins `tables`
-    SQLite misses a column                    `models` covers the tables with rows too
+    SQLite misses a column                    `models` covers the tables with rows too; then `collects_fields`
     two fields differ only in case            `collects_fields`; their columns are `marked` in the statement
     a cell contradicts its column's type      `affinities`, by table and field, has learned the type
     an index selects more than one row        the table joins `not_unique`

@@ -12,6 +12,7 @@ from neumann.storage.query.database import (
     list_names,
 )
 from neumann.storage.query.execution import as_written
+from neumann.storage.query.result import UNKNOWN_TABLE
 
 OUT_OF_MEMORY = "the running queries need more memory than SQL may use"
 HOW_TO_BIND = (
@@ -41,7 +42,11 @@ def refusal(engine: Any, error: Exception, database: Database) -> NeumannError:
         name = text.partition(": ")[2]
         if name in database.view.tables():  # to SQL, a.b is the table b of the database a
             return BadInput(f"the table {name} needs quotes", remedy=f'write "{name}"')
-        return BadInput(f"there is no table {name}", remedy=database.tables_here())
+        return BadInput(
+            f"the table {name} is unknown or empty",
+            remedy=database.tables_here(),
+            detail={"reason": UNKNOWN_TABLE, "table": name.removeprefix("main.")},
+        )
     if "no such column" in text:
         columns = [f"{table} has {list_names(names)}" for table, names in database.declared.items()]
         return BadInput(f"SQL: {text}", remedy="; ".join(columns))
@@ -50,6 +55,8 @@ def refusal(engine: Any, error: Exception, database: Database) -> NeumannError:
         example = f"a.{column}" if column.isidentifier() else f'a."{column}"'
         remedy = f"give each table its own alias, as in FROM t AS a, and write {example}"
         return BadInput(f"SQL: {text}", remedy=remedy)
+    if text == "ON clause references tables to its right":
+        return BadInput(f"SQL: {text}", remedy="qualify each column in ON, and join its table earlier")
     if _WRITE.fullmatch(text):
         return BadInput(ONLY_READS, remedy=HOW_TO_WRITE)
     if text == "LIKE or GLOB pattern too complex":

@@ -15,6 +15,7 @@ Only a scan of a whole table finds all of its columns. To avoid that scan, a sta
 """
 
 from collections.abc import Sequence
+from functools import cache
 from typing import Any
 
 from neumann.errors import BadInput
@@ -22,9 +23,11 @@ from neumann.format.command import MODELS_TABLE, prefix_end, row_key
 from neumann.storage.query import spelling, syntax
 from neumann.storage.query.columns import COLUMNS_MAX, FIXED, Interrupt, find_fields, first_row, fold, fold_of
 from neumann.storage.query.database import Database, list_names
+from neumann.storage.query.empty_tables import asked_fields
 from neumann.storage.query.execution import prepare
 from neumann.storage.query.recorded import Descriptions, Models
 from neumann.storage.query.refusals import refusal
+from neumann.storage.query.scopes import Scopes
 from neumann.storage.store.view import View
 
 _STAR = "*"
@@ -44,12 +47,52 @@ def tables_spelled(view: View, sql: str, check: Interrupt, described: Descriptio
     return tables
 
 
+def describe_empty_tables(
+    view: View, sql: str, empty: Sequence[str], tables: list[str], check: Interrupt, described: Descriptions
+) -> None:
+    """Add to `described` the fields that the statement asks of these tables, which have no rows or model.
+
+    `tables` are those of `tables_spelled`. The tables that the statement names in another case join them.
+    """
+    # The names in FROM have to be resolved now, because an error of SQLite would come too late.
+    scopes = Scopes(sql, {})
+    stored: dict[str, str] = {}  # by folded name
+    for name in scopes.table_names():
+        check()
+        spelled = [table for table in tables if fold(table) == name]
+        if len(spelled) > 1:
+            raise BadInput(
+                f"the tables {list_names(spelled)} differ only in case, and {empty[0]} is empty",
+                remedy="query them in separate statements",
+            )
+        table = spelled[0] if spelled else _stored_table(view, name, described.models)
+        if table and not spelled:
+            tables.append(table)
+            described.add_record(table)
+        stored[name] = table
+
+    @cache
+    def has_column(name: str, column: str) -> bool:
+        table = stored.get(name, "")
+        if column in map(fold_of, described.models.get(table, ())):
+            return True
+        return bool(table) and find_fields(view, table, [column], [column], check) is not None
+
+    blank = [name for name, table in stored.items() if table in empty]
+    if blank:
+        for name, fields in asked_fields(sql, scopes, blank, has_column, check).items():
+            described.models[stored[name]] = [*described.models[stored[name]], *fields]
+
+
 def table_in_another_case(view: View, error: str, models: Models) -> str:
     """Return the table that a "no such table" error names in another case, or "" if there is none."""
     if not error.startswith("no such table: "):
         return ""
+    return _stored_table(view, fold(error.partition(": ")[2].removeprefix("main.")), models)
 
-    name = fold(error.partition(": ")[2].removeprefix("main."))
+
+def _stored_table(view: View, name: str, models: Models) -> str:
+    """Return the table that has this folded name, or "". A table with rows wins over an empty one."""
     tables = [table for table in _stored_spellings(view, "", name) if first_row(view, table)]
     if not tables:
         records = row_key(MODELS_TABLE, "")

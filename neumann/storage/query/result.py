@@ -9,6 +9,9 @@ from neumann.storage.query.columns import SqlValue
 Params = Sequence[object] | Mapping[str, object]
 """The values for `?` in order, or for `:name`."""
 
+UNKNOWN_TABLE = "unknown_table"
+"""The `reason` in the detail of the error for a table that has no rows, and was not opened."""
+
 
 class _WithWarnings:
     """Gives a result a slot for its warnings. A serializer would show them if they were a field."""

@@ -86,7 +86,7 @@ def shield(sql: str) -> str:
         words.append(word)
         word_ends.append(end)
     words += [""] * 4  # so that looking ahead needs no bounds checks
-    closing, with_comma = _match_parentheses(words)
+    closing, with_comma = match_parentheses(words)
     first_collate = [*words, "collate"].index("collate")
 
     offsets = set[int]()
@@ -102,7 +102,7 @@ def shield(sql: str) -> str:
     return SHIELD.join(sql[start:end] for start, end in pairwise([0, *sorted(offsets), len(sql)]))
 
 
-def _match_parentheses(words: Sequence[str]) -> tuple[dict[int, int], set[int]]:
+def match_parentheses(words: Sequence[str]) -> tuple[dict[int, int], set[int]]:
     """Return the position of the `)` for each `(`, and the positions of each `)` that encloses a comma."""
     closing: dict[int, int] = {}
     with_comma = set[int]()

@@ -101,7 +101,7 @@ def test_a_record_serves_an_emptied_table_and_a_name_in_another_case():
 
     assert rows_of(view, LARGEST.upper()) == [("large",)]
     assert run_query(view, "SELECT * FROM Carts").columns == ["key", "revision", "time", "total", "state"]
-    with pytest.raises(BadInput, match="no table"):
+    with pytest.raises(BadInput, match="unknown or empty"):
         run_query(view, "SELECT * FROM cart")
 
 

@@ -171,3 +171,13 @@ def test_nothing_is_kept_of_an_absent_table_or_of_a_file_that_is_no_longer_used(
     del file
     gc.collect()
     assert reference() is None
+
+
+def test_a_subquery_with_a_star_sees_the_fields_of_the_outer_table(tmp_path):
+    """Bug: such a field was refused as "no such column", unless it was qualified."""
+    state = State()
+    state.put("orders", "a", {"wanted": 1})
+    state.put("items", "b", {"id": 1})
+
+    sql = "SELECT key FROM orders WHERE EXISTS (SELECT * FROM items WHERE id = wanted)"
+    assert rows_of(state.view(tmp_path), sql) == [("a",)]
