@@ -15,12 +15,14 @@ from neumann.client.typed import bulk
 from neumann.errors import ConditionFailed
 from tests.campaigns.transactions import scenario
 from tests.campaigns.transactions.client import SimClient
+from tests.client.intercepting import intercept
 from tests.sim.keeping import form
 from tests.sim.world import World
 
 KEYS = [f"{n:02}" for n in range(48)]
 BATCH_ROWS = 4
 WRITERS = 3
+DELAY_S = 0.2  # The longest pause before a write, in which the others can change what was read for it.
 LIFETIME_S = 25.0  # longer than a run
 TIMEOUT_S = 60.0  # long enough that every write learns its outcome
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.release) for seed in range(1, 20))]
@@ -39,7 +41,14 @@ def simulate(seed, script):
 
     async def run():
         await form(world)
-        await script(world, SimClient(world, "client", TIMEOUT_S))
+        db = SimClient(world, "client", TIMEOUT_S)
+
+        async def commit_late(commit, *arguments):
+            await asyncio.sleep(db.random.uniform(0, DELAY_S))
+            return await commit(*arguments)
+
+        intercept(db, "commit", commit_late)
+        await script(world, db)
 
     world = World(f"sweep {seed}", configure=scenario.configure)
     with world:
@@ -54,7 +63,7 @@ async def disturbed(world, sweep, write):
     async def keep_writing(db):
         while not is_done:
             await write(db, db.random.choice(KEYS))
-            await asyncio.sleep(db.random.uniform(0, 0.2))
+            await asyncio.sleep(db.random.uniform(0, DELAY_S))
 
     def cut_off_leader():
         others = [machine.name for machine in world.machines if machine is not old_leader]
@@ -62,7 +71,7 @@ async def disturbed(world, sweep, write):
 
     def progress(total):
         if not totals:  # The delay lets the cut fall into any step of the next batch.
-            world.loop.call_later(world.random("failover").uniform(0, 0.005), cut_off_leader)
+            world.loop.call_later(world.random("failover").uniform(0, DELAY_S), cut_off_leader)
         totals.append(total)
 
     totals = []
@@ -138,7 +147,10 @@ def test_delete_all_deletes_exactly_the_rows_that_match_at_their_delete(seed):
                 tx.put("t", key, {"is_paid": pays or row.value["is_paid"], "visits": row.value["visits"] + 1})
             return pays and row is not None
 
-        async def write(writer, key):
+        async def write(writer, any_key):
+            # Prefer the rows that are deleted next.
+            upcoming = [row.key async for row in writer.find("t", {"is_paid": False}, limit=BATCH_ROWS)]
+            key = writer.random.choice([*upcoming, any_key])
             pays = writer.random.random() < 0.5
             if await writer.transact(lambda tx: visit(tx, key, pays)):
                 paid.add(key)
