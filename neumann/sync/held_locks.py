@@ -32,8 +32,11 @@ def holding(lease: Lease) -> Iterator[None]:
 
 
 def own_leases() -> list[Lease]:
-    """Return the leases of the locks whose blocks the calling thread is in. A forked child has none."""
-    return [lease for lease in _leases.items if not lease.is_inherited]
+    """Return the leases of the locks whose blocks the calling thread is in.
+
+    A forked child has none. A lock does not count once the program has given it up by closing its store.
+    """
+    return [lease for lease in _leases.items if not (lease.is_inherited or lease.is_closed)]
 
 
 def first_loss(leases: Sequence[Lease]) -> LockLost | None:
