@@ -70,6 +70,13 @@ def test_a_star_shows_the_fields_that_the_statement_names():
             id="an alias",
         ),
         pytest.param(
+            "SELECT count(*) end FROM refunds HAVING end = 0",
+            "refunds.end",
+            "SELECT count(*) end FROM refunds HAVING count(*) = 0",
+            [(0,)],
+            id="an alias that is a keyword too",
+        ),
+        pytest.param(
             f"SELECT * {WITH_BANS}", "b.FIELD", f"SELECT b.why {WITH_BANS}", [(None,), (None,)], id="a star"
         ),
     ],
