@@ -78,6 +78,17 @@ def test_anything_but_pairs_with_text_keys_is_refused(db, rows):
     assert db.tables() == []
 
 
+def test_the_expiring_rows_before_a_key_that_is_not_unicode_are_stored(db):
+    """Bug: such a key, as `os.listdir` may return it, lost its whole batch, and the error did not name it."""
+    bad_key = "caf\udce9"
+
+    with pytest.raises(BadInput) as raised:
+        db.put_many("t", [*numbered(3), (bad_key, 3), ("last", 4)], expires_in=HOUR_S)
+
+    assert raised.value.detail["key"] == bad_key
+    assert values_of(db) == dict(numbered(3))
+
+
 def test_a_generator_may_reuse_its_value(db):
     def rows():
         value = {}

@@ -103,14 +103,10 @@ class Load[M]:
     async def _write(self, puts: list[command.Operation]) -> None:
         """Commit the puts in order, in as few batches as the node accepts."""
         table = self._codec.table
-        expiry = []
-        if self._expires_in is not None:
-            expiry = [command.expiry_record(table, key, self._expires_in) for _, _, key, _, _ in puts]
-
         self._lifetime.check()
         self._is_sending = True
         try:
-            await self._transport.commit(command.batch(puts + expiry))
+            await self._transport.commit(command.batch(puts + self._expiry_records(puts)))
         except BadInput as error:
             if len(puts) == 1:
                 [(_, _, key, _, _)] = puts
@@ -124,6 +120,12 @@ class Load[M]:
 
         for half in halves(puts):
             await self._write(half)
+
+    def _expiry_records(self, puts: list[command.Operation]) -> list[command.Operation]:
+        """Build the expiry records of these rows, if they expire. A bad key may raise BadInput."""
+        if self._expires_in is None:
+            return []
+        return [command.expiry_record(table, key, self._expires_in) for _, table, key, _, _ in puts]
 
 
 def _not_a_pair_error(item: object) -> BadInput:
