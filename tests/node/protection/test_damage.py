@@ -12,9 +12,15 @@ import pytest
 from neumann.backup.files.check_records import read_checks, write_check
 from neumann.backup.verify import FULL, ONE_BACKUP, verify
 from neumann.errors import NeumannError
+from neumann.node.protection import repository_probe
 from neumann.node.protection.repository_probe import _CANDIDATES_MAX
 from tests.campaigns.protection.world import DAY_S, Unversioned
-from tests.node.protection.simulated import for_bucket_and_directory, restore_in_place, simulated
+from tests.node.protection.simulated import (
+    for_bucket_and_directory,
+    is_protected,
+    restore_in_place,
+    simulated,
+)
 
 pytestmark = pytest.mark.integration
 
@@ -146,6 +152,39 @@ async def test_a_corrupt_backup_after_lost_log_breaks_the_repository(cluster):
 
 
 @simulated
+async def test_writes_are_protected_while_a_corrupt_backup_cannot_be_replaced(cluster):
+    storage = await cluster.start(backend=Unversioned, backup_every=0)
+    await take_backups(cluster, 1)
+    key = await take_backups(cluster, 1)
+    storage.fail("put", "*.table", times=1000)
+    corrupt_and_verify(cluster, key)
+
+    await cluster.world.write()
+    assert await is_protected(cluster.world.leader())
+    assert cluster.is_uploaded()
+    await asyncio.sleep(30)
+    assert await cluster.problem_steps() == {"backup", "verify"}
+
+
+@simulated
+async def test_long_older_log_does_not_delay_the_repair_of_a_backup(cluster, monkeypatch):
+    """Bug: the leader first had to read the end of each older segment, and never could if they were cold."""
+    monkeypatch.setattr(repository_probe, "_NEW_SEGMENTS_MAX", 2)
+    storage = await cluster.start(backend=Unversioned, backup_every=0)
+    await cluster.segments(3)
+    key = await take_backups(cluster, 1)
+    storage.cold.update(cluster.keys(".wal")[:3])
+    [manifest] = cluster.manifests()
+
+    corrupt_and_verify(cluster, key)
+    await cluster.request_status()
+    await asyncio.sleep(5)
+
+    assert cluster.manifests() != [manifest]
+    await cluster.assert_recovers()
+
+
+@simulated
 async def test_a_backup_that_fails_a_check_without_a_corrupt_file_is_not_trusted(cluster):
     """A restore does not skip such a backup."""
     await cluster.start(backup_every=0)
@@ -185,7 +224,7 @@ async def test_a_lost_segment_before_the_newest_backup_is_uploaded_after_the_nex
 
 @simulated
 async def test_expired_segments_are_not_uploaded_again(cluster):
-    await cluster.start(keep_full_days=1, keep_snapshot_days=1)
+    await cluster.start(backend=Unversioned, keep_full_days=1, keep_snapshot_days=1)
     await cluster.segments(2)
     first_key = cluster.keys(".wal")[0]
 
@@ -200,3 +239,14 @@ async def test_expired_segments_are_not_uploaded_again(cluster):
 
     assert first_key not in cluster.keys(".wal")
     assert first_key.endswith(cluster.world.leader().node.host.replica.wal.segments()[0].name)
+
+    # Bug: without an intact backup, the expired log counted as a hole after the empty state.
+    for key in cluster.keys(".table"):
+        cluster.world.storage.corrupt(key, offset=20)
+    env, repository = cluster.world.open_as_operator()
+    assert not verify(repository, FULL._replace(cluster=False), env=env).ok
+    await cluster.request_status()
+    for _ in range(100):
+        await asyncio.sleep(0.1)
+        assert first_key not in cluster.keys(".wal")
+    await cluster.assert_recovers()
