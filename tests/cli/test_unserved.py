@@ -3,6 +3,7 @@
 `admin(*words)` runs `neumann-admin` in this process. Every store here has what `fill` writes.
 """
 
+import itertools
 import os
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
@@ -13,6 +14,7 @@ from typing import NamedTuple
 import pytest
 
 import neumann.sync
+from neumann.env import local
 from neumann.env.disk import RealDisk
 from neumann.env.local import was_shared
 from neumann.env.lock import lock_holder
@@ -271,6 +273,23 @@ def test_a_snapshot_is_finished_before_the_command_closes_the_store(admin, stopp
 
     assert not lock_holder(str(stopped / "lock"))
     assert admin("export", "doomed", "--snapshot", stopped).json["key"] == "k"
+
+
+def test_an_import_outlasts_a_replacement_of_its_node_process(admin, stopped, monkeypatch):
+    """An application that starts replaces that process, whose socket refuses connections meanwhile."""
+    connect = local.connect
+    requests = itertools.count()
+
+    def refuse_second_request(data_dir, name=local.RPC):
+        if name == local.HTTP and next(requests) == 1:
+            raise ConnectionRefusedError
+        return connect(data_dir, name)
+
+    monkeypatch.setattr(local, "connect", refuse_second_request)
+
+    assert admin("import", "rows.jsonl", "--data-dir", stopped).code == 0
+    assert next(requests) > 2
+    assert admin("get", "t", "d", "--data-dir", stopped).json == "imported"
 
 
 @pytest.mark.release
