@@ -338,6 +338,15 @@ def test_a_holder_that_the_check_cannot_see_is_refused_too(admin, stopped, monke
         assert db.get("t", "c") is None
 
 
+def test_a_pause_that_has_outlasted_the_application_can_be_ended(admin, stopped):
+    with neumann.sync.open(stopped, shared=True):
+        assert admin("pause-writes", "--data-dir", stopped).code == 0
+    assert f"resume-writes --data-dir {stopped}" in put(admin, "--data-dir", stopped).err
+
+    assert admin("resume-writes", "--data-dir", stopped).code == 0
+    assert put(admin, "--data-dir", stopped).code == 0
+
+
 def test_a_copy_of_a_protected_store_can_end_its_protection(admin, tmp_path):
     with protected(tmp_path, is_running=False) as data:
         assert 'archive_stop("unprotected")' in put(admin, "--data-dir", data).err
