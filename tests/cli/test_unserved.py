@@ -347,6 +347,17 @@ def test_a_pause_that_has_outlasted_the_application_can_be_ended(admin, stopped)
     assert put(admin, "--data-dir", stopped).code == 0
 
 
+def test_a_higher_limit_applies_once_the_application_runs(admin, stopped):
+    words = "put", "t", "k" * 1500, "1", "--data-dir", stopped
+
+    refused = admin(*words)
+    assert refused.code == BadInput.exit_code
+    assert "shared=True" in refused.err
+
+    with neumann.sync.open(stopped, shared=True, key_bytes_max=2000):
+        assert admin(*words).code == 0
+
+
 def test_a_copy_of_a_protected_store_can_end_its_protection(admin, tmp_path):
     with protected(tmp_path, is_running=False) as data:
         assert 'archive_stop("unprotected")' in put(admin, "--data-dir", data).err
