@@ -28,6 +28,7 @@ class RunAssumptions:
     a cell contradicts its column's type      `affinities`, by table and field, has learned the type
     an index selects more than one row        the table joins `not_unique`
     IN passes a single key that is not text   `in_mode` is NEVER
+    a listed key is compared with a number    `in_mode` is AS_SET_BESIDE_KEY
     a constraint has text that is not UTF-8   the tables take fewer `operators`
     the temporary file of a join fails        `may_index` is False
 

@@ -55,11 +55,17 @@ class InMode(Enum):
 
     AS_SET = auto()
     """All in one call. apsw 3.55 crashes the process if there are none: see `Planner.forbid_sets`."""
+    AS_SET_BESIDE_KEY = auto()
+    """The same, but also beside an equality on the key, which needs a scan if its value is not text."""
     ONE_BY_ONE = auto()
     """One call for each key, so an empty IN still reads no row. SQLite then compares without the affinity of
     the subquery, which is only correct for text. Any other value raises KeyNotText."""
     NEVER = auto()
     """SQLite evaluates IN during a scan."""
+
+    @property
+    def takes_sets(self) -> bool:
+        return self in (InMode.AS_SET, InMode.AS_SET_BESIDE_KEY)
 
 
 class Constraint(NamedTuple):
@@ -101,12 +107,14 @@ class Planner:
         """The constraints of each plan. SQLite passes the number of the chosen plan to `Cursor.Filter`."""
         self.unique_plans: set[int] = set()
         """The numbers of the plans that rely on `unique_columns`."""
+        self.plans_without_list: set[int] = set()
+        """The numbers of the plans that have given up a set of keys for an equality on the key."""
         self._operators = operators
         self._unique_columns = unique_columns
         self._always_usable: dict[tuple[Constraint, ...], set[int]] = {}
         self._in_mode = in_mode
         # Python copies the values of IN for each scan: too costly in a subquery, or for the rows of one.
-        self._takes_lists = words["select"] == 1 and in_mode is InMode.AS_SET
+        self._takes_lists = words["select"] == 1 and in_mode.takes_sets
 
     def forbid_sets(self) -> None:
         """Make no further plan that takes the values of IN as a set, because that set could be empty.
@@ -114,7 +122,7 @@ class Planner:
         apsw builds the set before it calls `Cursor.Filter`, so only the plan can prevent its crash.
         """
         self._takes_lists = False
-        if self._in_mode is InMode.AS_SET:
+        if self._in_mode.takes_sets:
             self._in_mode = InMode.ONE_BY_ONE
 
     def add_plan(self, info: apsw.IndexInfo) -> None:
@@ -131,7 +139,7 @@ class Planner:
         # Have SQLite pass the value of each taken constraint to `Cursor.Filter`.
         for position, (number, constraint) in enumerate(taken.items(), 1):
             info.set_aConstraintUsage_argvIndex(number, position)
-            if constraint.operator == "in" and self._in_mode is InMode.AS_SET:
+            if constraint.operator == "in" and self._in_mode.takes_sets:
                 info.set_aConstraintUsage_in(number, filter_all=True)
         info.idxStr = str(len(self.plans))
         self.plans.append(tuple(taken.values()))
@@ -174,8 +182,11 @@ class Planner:
     def _without_costly_ins(self, taken: dict[int, Constraint]) -> dict[int, Constraint]:
         """Return these constraints without the INs that SQLite checks faster than the table reads them."""
         ins = [number for number, constraint in taken.items() if constraint.operator == "in"]
-        if any(constraint.is_on_key and constraint.is_equality for constraint in taken.values()):
+        has_one_key = any(constraint.is_on_key and constraint.is_equality for constraint in taken.values())
+        if has_one_key and self._in_mode is not InMode.AS_SET_BESIDE_KEY:
             left_to_sqlite = ins  # There is one row to check, and a join would pass all values for each.
+            if ins and self._in_mode is InMode.AS_SET:
+                self.plans_without_list.add(len(self.plans))
         elif self._in_mode is InMode.ONE_BY_ONE:
             left_to_sqlite = ins[1:]  # SQLite would run the plan for each combination of their values.
         else:

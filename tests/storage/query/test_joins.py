@@ -99,6 +99,9 @@ KEY_LISTS = {
         "users u JOIN orders o ON u.key = o.user WHERE o.key IN ({orders}) AND u.key IN ({users})",
         "orders o JOIN users u ON u.key = o.user WHERE o.key IN ({orders}) AND u.key IN ({users})",
         "orders o LEFT JOIN users u ON u.key = o.user AND u.key IN ({users}) WHERE o.key IN ({orders})",
+        # It compares the key with a number, which cannot be looked up.
+        "orders o JOIN users u ON u.key = o.id WHERE o.key IN ({orders}) AND u.key IN ({users})",
+        "orders o LEFT JOIN users u ON u.key = o.id AND u.key IN ({users}) WHERE o.key IN ({orders})",
         # The join compares a field of the listed rows.
         "users u LEFT JOIN orders o ON o.user = u.key AND o.key IN ({orders}) WHERE u.key IN ({users})",
         "users u JOIN orders o ON o.id = u.id WHERE o.key IN ({orders}) AND u.key IN ({users})",
