@@ -115,6 +115,15 @@ class Planner:
         self._in_mode = in_mode
         # Python copies the values of IN for each scan: too costly in a subquery, or for the rows of one.
         self._takes_lists = words["select"] == 1 and in_mode.takes_sets
+        self._takes_sets_only_in_joins = False
+
+    def limit_sets_to_joins(self) -> None:
+        """Take a set in further plans only beside an equality, with which a JoinIndex can serve it.
+
+        A subquery may run for each outer row and end at its first match, but a set is always copied in full.
+        """
+        self._takes_lists = False
+        self._takes_sets_only_in_joins = True
 
     def forbid_sets(self) -> None:
         """Make no further plan that takes the values of IN as a set, because that set could be empty.
@@ -134,12 +143,13 @@ class Planner:
         # Take IN on a field only for a scan. With an equality, the plan may run for each row of a join.
         if self._takes_lists and _MATCHING.isdisjoint(constraint.operator for constraint in taken.values()):
             taken |= field_lists
-        taken = self._without_costly_ins(taken)
+        in_mode = self._in_mode_for(taken)
+        taken = self._without_costly_ins(taken, in_mode)
 
         # Have SQLite pass the value of each taken constraint to `Cursor.Filter`.
         for position, (number, constraint) in enumerate(taken.items(), 1):
             info.set_aConstraintUsage_argvIndex(number, position)
-            if constraint.operator == "in" and self._in_mode.takes_sets:
+            if constraint.operator == "in" and in_mode.takes_sets:
                 info.set_aConstraintUsage_in(number, filter_all=True)
         info.idxStr = str(len(self.plans))
         self.plans.append(tuple(taken.values()))
@@ -179,15 +189,22 @@ class Planner:
                 field_lists[number] = constraint
         return offered, field_lists
 
-    def _without_costly_ins(self, taken: dict[int, Constraint]) -> dict[int, Constraint]:
+    def _in_mode_for(self, taken: Mapping[int, Constraint]) -> InMode:
+        """Return how a plan with these constraints takes the values of IN."""
+        has_equality = any(constraint.is_equality for constraint in taken.values())
+        if self._in_mode.takes_sets and self._takes_sets_only_in_joins and not has_equality:
+            return InMode.ONE_BY_ONE
+        return self._in_mode
+
+    def _without_costly_ins(self, taken: dict[int, Constraint], in_mode: InMode) -> dict[int, Constraint]:
         """Return these constraints without the INs that SQLite checks faster than the table reads them."""
         ins = [number for number, constraint in taken.items() if constraint.operator == "in"]
         has_one_key = any(constraint.is_on_key and constraint.is_equality for constraint in taken.values())
-        if has_one_key and self._in_mode is not InMode.AS_SET_BESIDE_KEY:
+        if has_one_key and in_mode is not InMode.AS_SET_BESIDE_KEY:
             left_to_sqlite = ins  # There is one row to check, and a join would pass all values for each.
-            if ins and self._in_mode is InMode.AS_SET:
+            if ins and in_mode is InMode.AS_SET:
                 self.plans_without_list.add(len(self.plans))
-        elif self._in_mode is InMode.ONE_BY_ONE:
+        elif in_mode is InMode.ONE_BY_ONE:
             left_to_sqlite = ins[1:]  # SQLite would run the plan for each combination of their values.
         else:
             return taken

@@ -12,6 +12,7 @@ from neumann.errors import BadInput
 from neumann.format.sort_keys import PLAIN
 from neumann.storage.query import columns
 from neumann.storage.query.modeled import Modeled
+from neumann.storage.query.virtual import Cursor
 from tests.storage.query.counting import Counting
 from tests.support.query_state import State, rows_of, run_query, run_with
 
@@ -118,6 +119,23 @@ def test_a_join_reads_only_the_listed_keys_and_each_only_a_few_times(shop, table
     assert rows_of(view, f"SELECT COUNT(*) FROM {tables.format_map(KEY_LISTS)}") == [(LISTED,)]
     assert view.points <= 5 * LISTED
     assert view.rows < ROWS
+
+
+def test_a_subquery_that_ends_at_its_first_key_is_not_given_the_whole_list(shop, monkeypatch):
+    """Bug: each outer row copied and sorted the list."""
+    passed = []
+    real_filter = Cursor.Filter
+
+    def recording_filter(cursor, reverse, plan, arguments):
+        for argument in arguments:
+            passed.extend(argument if isinstance(argument, set) else [argument])
+        real_filter(cursor, reverse, plan, arguments)
+
+    monkeypatch.setattr(Cursor, "Filter", recording_filter)
+    first = f"SELECT o.id FROM orders o WHERE o.key IN ({KEY_LISTS['orders']}) AND o.id <= u.id LIMIT 1"
+
+    assert rows_of(shop, f"SELECT COUNT(({first})) FROM users u") == [(ROWS,)]
+    assert ROWS <= len(passed) <= LINEAR_COST_MAX
 
 
 def test_a_join_does_not_pair_the_keys_of_two_lists(shop):
