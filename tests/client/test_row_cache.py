@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from neumann.client.row_cache import MISS, RowCache
 from neumann.format import command
-from neumann.format.change_page import PAGE_BYTES, ChangePage
+from neumann.format.change_page import PAGE_BYTES, ChangePage, slot_of
 from tests.storage.machine.frames import ENTRIES, apply, data_frame
 
 ROW = (b"\x01", 5, 50)
@@ -246,3 +246,72 @@ def test_a_limit_of_zero_requests_no_page():
     cache = RowCache(lambda: pytest.fail("requested"), 0)
     assert cache.expect("t", "a", stale=False)(ROW) == ROW
     assert cache.find("t", "a", stale=False) is MISS
+
+
+# --- the entry up to which rows are flushed ------------------------------------------------------
+
+
+def write(page, key):
+    page.node.note([command.put("t", key, b"\x02")], first_index=6, time_ns=60)
+
+
+def flushed_keys(page, entry, keys):
+    """Return those of the keys that an application would read from the files of this entry."""
+    return "".join(key for key in keys if page.words[slot_of(command.row_key("t", key))] <= entry)
+
+
+def addresses(keys):
+    return [command.row_key("t", key) for key in keys]
+
+
+def test_only_rows_outside_the_memtables_are_flushed_until_they_are_written():
+    page = Page()
+    for key in "abc":
+        write(page, key)
+
+    entry = page.node.last_flushed_entry(10, addresses("c"))
+    assert flushed_keys(page, entry, "abcd") == "abd"
+
+    write(page, "a")
+    assert flushed_keys(page, entry, "abcd") == "bd"
+
+
+def test_the_first_write_after_empty_memtables_is_not_flushed():
+    page = Page()
+    entry = page.node.last_flushed_entry(10, [])
+
+    write(page, "a")
+    assert flushed_keys(page, entry, "ab") == "b"
+
+
+def test_a_row_from_before_the_page_is_flushed_only_by_the_next_snapshot():
+    page = Page()
+    assert flushed_keys(page, page.node.last_flushed_entry(10, addresses("a")), "ab") == "b"
+    assert flushed_keys(page, page.node.last_flushed_entry(20, []), "ab") == "ab"
+
+
+def test_a_write_invalidates_a_cached_row_from_before_the_page():
+    page = Page()
+    page.node.last_flushed_entry(10, addresses("a"))
+    cache = filled_cache(page)
+
+    write(page, "a")
+    assert cache.find("t", "a", stale=False) is MISS
+
+
+def test_a_row_after_a_malformed_command_is_not_flushed():
+    """The page has not noted that row, so the number from before that frame must not be repeated."""
+    page = Page()
+    page.node.last_flushed_entry(10, [])
+
+    page.node.note([None, command.put("t", "a", b"\x02")], first_index=11, time_ns=60)
+    assert flushed_keys(page, page.node.last_flushed_entry(10, addresses("a")), "ab") == "b"
+
+
+def test_describing_the_files_keeps_the_cached_rows():
+    page = Page()
+    write(page, "a")
+    cache = filled_cache(page, "ab")
+
+    page.node.last_flushed_entry(10, addresses("a"))
+    assert [cache.find("t", key, stale=False) for key in "ab"] == [ROW, ROW]

@@ -84,6 +84,27 @@ def test_two_applications_share_a_protected_store(tmp_path, pythons):
         assert set(rows(past, "orders")) == {"alone", "together", "after a crash", "alone again"}
 
 
+def test_flushed_rows_are_current_whichever_release_runs_the_node(tmp_path, pythons):
+    """This release reads the table files only if the node process is of this release too."""
+    keys = [str(number) for number in range(300)]  # So many misses make an application ask for the files.
+    first_python, second_python = pythons
+
+    with (
+        open_app(first_python, tmp_path, shared=True).opened() as first,
+        open_app(second_python, tmp_path, shared=True).opened() as second,
+    ):
+        wait_until(lambda: runs_node(second_python, tmp_path), "the later application's node runs")
+        for value, writer in enumerate((first, second, first)):
+            writer(f"db.batch([neumann.Put('t', key, {value}) for key in {keys}])")
+            if writer is first:
+                writer("db.snapshot() and None")
+            for reader in (first, second):
+                assert reader(f"[db.get('t', key).value for key in {keys}]") == [value] * len(keys)
+
+        first("db.close()")
+        second("db.close()")
+
+
 def test_a_script_uses_the_node_of_the_other_release(tmp_path, pythons):
     application_python, script_python = pythons
 

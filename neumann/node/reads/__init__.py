@@ -10,5 +10,6 @@ offers.py        offers each due job to one worker at a time; queue_head.py has 
 lock_turns.py    calls one waiter of a lock at a time; lock_line.py has a lock's waiters
 job_counter.py   counts the jobs of each queue
 row_gauge.py     the row count in /metrics
+flushed_rows.py  the table files that the applications of a shared store read themselves
 log_reads.py     the log for wal-receive, and its restore points
 """

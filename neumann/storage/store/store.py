@@ -16,7 +16,7 @@ calls `adopt` once checkpoint.py has written that snapshot.
 """
 
 import posixpath
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import NamedTuple, NoReturn
 
@@ -217,6 +217,12 @@ class LsmTree:
                 self._cache_row(row, newest, cache_version)
                 return newest
         return None
+
+    def unflushed_rows(self) -> Iterator[str]:
+        """Yield the addresses of the rows in all memtables. Use this on the event loop, in a single step."""
+        yield from self.active.rows
+        for memtable in self._levels.frozen:
+            yield from memtable.rows
 
     def _find_in_memory(self, row: str, levels: _Levels) -> Version | None:
         """Look up a row in the memtables, and then in the row cache."""

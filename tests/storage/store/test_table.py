@@ -10,6 +10,7 @@ A row's address is "table NUL key", and its version is (value, revision, time), 
 
 import os
 import random
+import tracemalloc
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
@@ -19,7 +20,7 @@ import lz4.block
 import pytest
 
 from neumann.env import linux
-from neumann.env.disk import RealDisk
+from neumann.env.disk import FileByPath, RealDisk
 from neumann.errors import Corrupt, FormatTooNew
 from neumann.format import names
 from neumann.format.checksum import crc32c
@@ -34,7 +35,7 @@ from neumann.format.table import (
     fingerprints_of,
 )
 from neumann.storage.store.cache import BlockCache
-from neumann.storage.store.table_reader import COLD, PeekResult, ScanOptions, Table
+from neumann.storage.store.table_reader import COLD, ForeignTable, PeekResult, ScanOptions, Table
 from neumann.storage.store.table_writer import write_runs
 from tests.sim.disk import SimDisk
 from tests.support.page_cache import has_page_cache
@@ -308,6 +309,46 @@ def test_a_filter_of_other_rows_is_found(tmp_path: Path) -> None:
     assert get(table, max(rows)) is None
     with pytest.raises(Corrupt, match=f"{path.name}, offset .*: the filter is not that of the rows"):
         table.verify()
+
+
+def test_a_foreign_table_finds_every_row_and_does_not_outlive_its_name(tmp_path: Path) -> None:
+    rows = some_rows(random.Random(1), 400)
+    ref, path = write(tmp_path, rows, block_bytes=64)  # Small blocks need several filters.
+    table = ForeignTable(FileByPath(str(path)), str(path), ref)
+
+    assert {row: get(table, row) for row in rows} == rows
+    assert get(table, "t\x000000x") is None
+
+    path.unlink()
+    with pytest.raises(FileNotFoundError):
+        get(table, min(rows))
+
+
+def test_a_foreign_table_does_not_take_another_block_for_an_absent_row(tmp_path: Path) -> None:
+    """After a repair, the offsets of the index may lead to another valid block."""
+    ref, path = write(tmp_path, {"t\0a": (b"\x01", 1, 1)})
+    _, other_path = write(tmp_path, {"t\0b": (b"\x01", 1, 1)})
+    table = ForeignTable(FileByPath(str(path)), str(path), ref)
+
+    other_path.replace(path)
+    with pytest.raises(Corrupt, match="does not match the index"):
+        get(table, "t\0a")
+
+
+def test_a_foreign_table_takes_about_its_lookup_bytes(tmp_path: Path) -> None:
+    rows: Rows = {f"t\0{number:020}": (b"\x01", 1, 1) for number in range(5000)}
+    ref, path = write(tmp_path, rows, block_bytes=1024)
+
+    tracemalloc.start()
+    try:
+        table = ForeignTable(FileByPath(str(path)), str(path), ref)
+        for row in list(rows)[::50] * 2:  # A table of a node would cache the blocks at their second read.
+            get(table, row)
+        used_bytes = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+
+    assert table.lookup_bytes / 2 < used_bytes < table.lookup_bytes * 1.25
 
 
 def test_a_corrupt_filter_rules_nothing_out(tmp_path: Path) -> None:
