@@ -1,7 +1,7 @@
 """The part of `shared` with transactions, counters and jobs: one process, beside sqlite3 and a floor.
 
-One process repeats each call of `_WORKLOADS` and `_COLD_WORKLOADS` on up to three *sides*, which all sync
-every write:
+One process repeats each call of `_WORKLOADS`, `_COLD_WORKLOADS` and `_FILE_WORKLOADS` on up to three *sides*,
+which all sync every write:
 
     OURS    a shared neumann store, whose node runs in another process (harness/application.py)
     THEIRS  sqlite3, within this process (harness/application.py)
@@ -24,7 +24,13 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.harness import orders
-from bench.harness.application import ColdNeumann, ColdSqlite, NeumannApplication, SqliteApplication
+from bench.harness.application import (
+    ColdFileReader,
+    ColdNeumann,
+    ColdSqlite,
+    NeumannApplication,
+    SqliteApplication,
+)
 from bench.harness.floor import FloorApplication
 from bench.harness.measured import Measured, print_round
 from bench.harness.stage import OURS, THEIRS, Stage
@@ -42,6 +48,8 @@ _Stores = Mapping[str, Callable[[Path], Any]]
 _CACHED: _Stores = {OURS: NeumannApplication, THEIRS: SqliteApplication, _FLOOR: FloorApplication}
 _COLD: _Stores = {OURS: ColdNeumann, THEIRS: ColdSqlite, _FLOOR: FloorApplication}
 """For `_COLD_WORKLOADS`: neumann and sqlite3 get caches that are far too small for the rows."""
+_FILES: _Stores = {OURS: ColdFileReader, THEIRS: ColdSqlite}
+"""For `_FILE_WORKLOADS`: the same, but the application reads neumann's table files without a request."""
 
 _Call = Callable[[Any, random.Random], object]
 
@@ -83,11 +91,24 @@ _WORKLOADS = {
 }
 _COLD_WORKLOADS = {
     "get_cold": _Workload(
-        "get of a row that is only in a table file", lambda app, rng: app.get(rng.choice(_COLD_KEYS))
+        "get of a row that is only in a table file, through the node",
+        lambda app, rng: app.get(rng.choice(_COLD_KEYS)),
     ),
     "get_many_uncached": _Workload(
         "get_many of 10,000 rows that are only in table files",
         lambda app, rng: app.get_many(rng.sample(_COLD_KEYS, 10_000)),
+        has_floor=False,
+    ),
+}
+_FILE_WORKLOADS = {
+    "get_uncached": _Workload(
+        "uncached get, read from the table files",
+        lambda app, rng: app.get(rng.choice(_COLD_KEYS)),
+        has_floor=False,
+    ),
+    "get_absent": _Workload(
+        "uncached get of an absent key",
+        lambda app, rng: app.get_absent(rng.choice(_COLD_KEYS) + "-absent"),
         has_floor=False,
     ),
 }
@@ -96,7 +117,7 @@ _COLD_WORKLOADS = {
 def _meanings() -> dict[str, str]:
     """Return the text that is printed beside each ratio."""
     meanings = {}
-    for name, workload in (_WORKLOADS | _COLD_WORKLOADS).items():
+    for name, workload in (_WORKLOADS | _COLD_WORKLOADS | _FILE_WORKLOADS).items():
         meanings[f"calls_{name}_ratio"] = f"against sqlite3, {workload.text}"
         if workload.has_floor:
             meanings[f"calls_{name}_floor_ratio"] = "  its floor, against sqlite3"
@@ -115,7 +136,11 @@ def measure(stage: Stage) -> Measured:
     rounds: list[dict[str, dict[str, float]]] = [
         {side: {} for side in stage.sides} for _ in range(stage.rounds)
     ]
-    for stores, keys, workloads in ((_CACHED, _KEYS, _WORKLOADS), (_COLD, _COLD_KEYS, _COLD_WORKLOADS)):
+    for stores, keys, workloads in (
+        (_CACHED, _KEYS, _WORKLOADS),
+        (_COLD, _COLD_KEYS, _COLD_WORKLOADS),
+        (_FILES, _COLD_KEYS, _FILE_WORKLOADS),
+    ):
         rows = {key: _invoice(rng) for key in keys}
         with ExitStack() as running:
             apps = _fill(stage, stores, rows, running)

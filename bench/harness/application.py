@@ -5,7 +5,7 @@ The benchmark `shared_calls` times each method of `NeumannApplication` against i
 counter and a job queue. Both sides sync every write. The base classes in shared_stores.py open the stores,
 and provide `get`, `get_many` and `put`.
 
-The two `Cold` classes serve the workloads in which a read misses the caches.
+The `Cold` classes serve the workloads in which a read misses the caches.
 """
 
 import itertools
@@ -168,11 +168,21 @@ class SqliteApplication(Sqlite):
 class ColdNeumann(Neumann):
     """neumann with no row cache, and a tiny cache in the node. `flush` moves its rows to table files."""
 
-    def __init__(self, directory: Path) -> None:
-        super().__init__(directory, row_cache_bytes=0, cache_bytes_max=_COLD_CACHE_BYTES)
+    def __init__(self, directory: Path, row_cache_bytes: int = 0) -> None:
+        super().__init__(directory, row_cache_bytes=row_cache_bytes, cache_bytes_max=_COLD_CACHE_BYTES)
 
     def flush(self) -> None:
         self._db.snapshot()
+
+
+class ColdFileReader(ColdNeumann):
+    """neumann with a tiny row cache too. Unlike a store without one, it reads the table files itself."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory, row_cache_bytes=_COLD_CACHE_BYTES)
+
+    def get_absent(self, key: str) -> None:
+        assert self._db.get(TABLE, key) is None
 
 
 class ColdSqlite(Sqlite):
@@ -183,3 +193,6 @@ class ColdSqlite(Sqlite):
 
     def flush(self) -> None:
         self._db.execute("PRAGMA wal_checkpoint")
+
+    def get_absent(self, key: str) -> None:
+        assert self._db.execute(f"SELECT value FROM {TABLE} WHERE key = ?", (key,)).fetchone() is None
