@@ -128,6 +128,24 @@ def test_rows_that_the_next_node_process_replays_hide_the_rows_of_the_files(data
         assert values(db, KEYS[:2]) == ["logged", None]
 
 
+def test_a_get_that_began_before_the_files_were_loaded_sees_a_replayed_row(data, monkeypatch):
+    """Bug: the get took the row's slot before the node had raised it, and then the files that came after."""
+    with neumann.sync.open(data) as db:
+        db.put("t", KEYS[0], "logged")
+    get = table_files.TableFiles.get
+
+    def get_after_an_update(files, *arguments, **options):
+        files._update()
+        return get(files, *arguments, **options)
+
+    with open_shared(data) as db:
+        cache = db.transport.inner.row_cache()
+        wait_until(lambda: cache.expect("t", PROBE, stale=False) and cache._rows, "the page has arrived")
+        monkeypatch.setattr(table_files.TableFiles, "get", get_after_an_update)
+
+        assert values(db, KEYS[:1]) == ["logged"]
+
+
 def test_a_replaced_file_is_not_kept_open_and_its_rows_are_still_read(data):
     with open_shared(data) as db:
         (replaced,) = data.glob("store/*.table")
