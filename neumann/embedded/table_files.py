@@ -156,16 +156,9 @@ class TableFiles:
 
 
 def _look_up(tables: Sequence[ForeignTable], address: str, *, may_block: bool) -> Cached:
-    """Return a row's version in the first of the files that has one, or MISS if that would block."""
+    """Return a row's version in the first of the files that has one, or MISS if the node should look."""
     fingerprint = fingerprint_of(address)
     for table in tables:
-        if may_block:
-            version = table.get(address, fingerprint)
-        elif (peeked := table.peek(address, fingerprint, tries_page_cache=True)) is COLD:
-            return MISS
-        else:
-            version = peeked
-
-        if version is not None:
-            return version
+        if (version := table.look_up(address, fingerprint, may_block=may_block)) is not None:
+            return MISS if version is COLD else version
     return None

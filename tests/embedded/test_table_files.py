@@ -7,6 +7,7 @@ test_cache_linearizability.py runs this path under faults.
 
 import asyncio
 import os
+import random
 import shutil
 import signal
 import threading
@@ -99,6 +100,22 @@ def test_get_many_of_more_than_a_few_rows_reads_no_file(data, monkeypatch):
         monkeypatch.setattr(FileByPath, "_open", lambda file: pytest.fail("a table file was opened"))
 
         assert [row.value for row in db.get_many("t", KEYS[:3])] == ["flushed"] * 3
+
+
+@pytest.mark.parametrize(
+    "large", [bytes(100_000), random.Random(0).randbytes(100_000)], ids=["zeros", "noise"]
+)
+def test_a_large_block_is_left_to_the_node(data, large):
+    """Bug: each get decompressed it again, which took longer than a request for the node's cached row."""
+    with open_shared(data) as db:
+        db.put("t", "large", large)
+        db.snapshot()
+        db.put("t", "small", 1)
+        db.snapshot()
+        wait_for_files(db, "small")
+
+        assert not is_in_files(db.transport.inner, "large")
+        assert db.get("t", "large").value == large
 
 
 def test_later_writes_hide_the_rows_of_the_files_until_newer_files_have_them(data):
