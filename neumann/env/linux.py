@@ -31,6 +31,11 @@ def read_cached(fd: int, buffer: bytearray, offset: int) -> int:
     return _cached_reader()(fd, buffer, offset)
 
 
+def prepare_cached_reads() -> None:
+    """Import now what `read_cached` needs."""
+    _cached_reader()
+
+
 @functools.cache
 def _cached_reader() -> _Reader:
     """Choose how `read_cached` reads: through Python, through the C library, or not at all."""

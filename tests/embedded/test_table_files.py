@@ -24,7 +24,7 @@ from neumann.env.disk import FileByPath
 from neumann.errors import BadInput, Corrupt, Unavailable
 from neumann.format import rpc
 from neumann.format.change_page import STATE, id_of
-from tests.embedded.driving import suspended
+from tests.embedded.driving import run_program, suspended
 from tests.support.apps import App, cluster_settings, node_pid
 from tests.support.page_cache import has_page_cache
 from tests.support.polling import wait_until
@@ -295,3 +295,23 @@ def test_gets_load_the_files_with_the_default_settings(original, tmp_path):
 
         files = db.transport.inner.row_cache()._rows.files
         wait_until(lambda: files._snapshot.tables, "the files are loaded")
+
+
+_NAME_IMPORTS_OF_THE_THREAD = """
+import os, sys, threading, time, neumann.sync
+
+def name_import(event, arguments):
+    if event == "import" and threading.current_thread().name == "neumann.table_files":
+        print(arguments[0])
+
+vars(os).pop("RWF_NOWAIT", None)  # Some builds of Python lack it, and then need ctypes.
+sys.addaudithook(name_import)
+with neumann.sync.open(sys.argv[1], shared=True, timeout_s=60) as db:
+    while not ((rows := db.transport.inner.row_cache()._rows) and rows.files._snapshot.tables):
+        db.get("t", str(time.monotonic_ns()))
+"""
+
+
+def test_the_loading_thread_imports_nothing(data):
+    """Bug: it imported ctypes. A child that was forked meanwhile hung at its own import of that module."""
+    assert run_program(_NAME_IMPORTS_OF_THE_THREAD, data).stdout == ""
