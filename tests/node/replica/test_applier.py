@@ -19,7 +19,8 @@ import pytest
 from neumann.config import Config, StoreConfig
 from neumann.env import Env, File
 from neumann.env.disk import RealDisk
-from neumann.format.command import VALUE, encode_put, pack_value, row_key
+from neumann.format.change_page import PAGE_BYTES, ChangePage
+from neumann.format.command import VALUE, decode, encode_put, pack_value, row_key
 from neumann.format.frame import Frame, Kind
 from neumann.format.names import Paths
 from neumann.node.replica import applier
@@ -31,11 +32,12 @@ from neumann.node.replica.files.sealed_segments import SealedSegments
 from neumann.node.replica.log_time import LogTime
 from neumann.node.replica.opening import open_replica
 from neumann.node.replica.peers import Peers
-from neumann.node.replica.proposer import Proposer
+from neumann.node.replica.proposer import PendingFrame, Proposer
 from neumann.runtime import real_env
 from neumann.storage.machine.state import MachineState
 from tests.node.replica.context import LoneContext
 from tests.support.nodes import config_of, one_node, put, unhandled_errors
+from tests.support.page_cache import has_page_cache
 from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
@@ -144,6 +146,31 @@ async def test_a_frame_that_waits_for_its_rows_is_applied_once(
 
         assert not errors
 
+        version = bench.store.get(row_key("t", "cold"))
+        assert version is not None
+        assert version[0] == pack_value(2)
+
+
+@pytest.mark.parametrize("is_own", [True, False], ids=["own frame", "other frame"])
+async def test_only_an_own_frame_of_a_shared_store_reads_the_page_cache(tmp_path: Path, is_own: bool) -> None:
+    """Bug: a member that caught up read a block for each of thousands of frames, in one turn of its loop."""
+    conditional = encode_put("t", "cold", pack_value(2), (VALUE, pack_value(1)))
+
+    async with applier_bench(tmp_path, conditional) as bench:
+        (frame,) = bench.frames
+        (table,) = bench.store.tables
+        table._fingerprints[:1] = table._read_fingerprints(0)  # This store has no cache for filters.
+        bench.context.page = ChangePage(memoryview(bytearray(PAGE_BYTES)).cast("Q"))
+        if is_own:
+            own = PendingFrame(frame.header.term, [], [decode(conditional)], 0, 0)
+            bench.applier._proposer.pending[frame.header.first_index] = own
+
+        bench.applier.appended(bench.frames, None)
+        bench.applier.committed(frame.header.last_index, soon=False)
+        is_applied_at_once = bench.applier.applied_index == frame.header.last_index
+        await bench.wait_until_applied(frame)
+
+        assert is_applied_at_once == (is_own and has_page_cache(Path(table.path)))
         version = bench.store.get(row_key("t", "cold"))
         assert version is not None
         assert version[0] == pack_value(2)
