@@ -30,6 +30,7 @@ from neumann.errors import (
     TooLarge,
 )
 from neumann.node.direct import read_now
+from neumann.node.lifecycle import directory
 from neumann.node.replica import applier
 from neumann.raft import Raft
 from neumann.storage.store.store import COLD
@@ -225,6 +226,8 @@ def fast_disk(monkeypatch):
 
     monkeypatch.setattr(io_thread, "_FAST_S", 60.0)
     monkeypatch.setattr(os, "fdatasync", recording_fdatasync)
+    # The directory is checked in the log's thread. While that is busy, a lone write has to queue there.
+    monkeypatch.setattr(directory, "_CHECK_S", 3600.0)
     return syncs
 
 
