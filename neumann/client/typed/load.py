@@ -13,9 +13,6 @@ from neumann.client.typed.records import record
 from neumann.errors import BadInput
 from neumann.format import command
 
-type Pairs[M] = Mapping[str, M] | Iterable[tuple[str, M]]
-type AsyncPairs[M] = Pairs[M] | AsyncIterable[tuple[str, M]]
-
 
 def pairs_of(rows: object) -> Iterable[Any]:
     """Return the items of a mapping, or any other iterable but a string, without consuming it."""
