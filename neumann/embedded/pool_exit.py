@@ -27,6 +27,9 @@ from neumann.format import rpc
 def wait_for_last_upload(data_dir: str) -> None:
     """Wait as the last `close` does, remove the pool note, and fail the program if writes may be missing."""
     try:
+        if pool_notes.is_deleted_after_close(data_dir):
+            return
+
         # An application that still has the store open will wait for the upload itself.
         is_settled = _attach_and_detach(data_dir) or local.will_restart(data_dir)
         if not is_settled and pool_notes.exists(data_dir):

@@ -18,6 +18,9 @@ from typing import Any
 
 _PREFIX = "neumann-pool-"
 
+_closed: set[str] = set()
+"""The notes that have outlasted a successful `close` of their store in this process."""
+
 
 def is_in_worker() -> bool:
     """Return whether `multiprocessing` may kill this process."""
@@ -42,6 +45,20 @@ def leave(data_dir: str) -> None:
 def exists(data_dir: str) -> bool:
     """Return whether this program has a note for a store."""
     return os.path.lexists(_note_path(data_dir))
+
+
+def record_close(data_dir: str) -> None:
+    """Remember that the main process has closed a noted store without an error."""
+    with suppress(OSError):
+        if exists(data_dir):
+            _closed.add(_note_path(data_dir))
+
+
+def is_deleted_after_close(data_dir: str) -> bool:
+    """Return whether the directory was deleted after that `close`, so that no node can remove the note."""
+    note = _note_path(data_dir)
+    # The directory itself may exist again, because a running node can recreate it.
+    return note in _closed and not os.path.lexists(_link_back(data_dir, note))
 
 
 def remove(data_dir: str) -> None:

@@ -16,7 +16,7 @@ from tests.support.cluster import run
 pytestmark = pytest.mark.integration
 
 MODULE = """
-import multiprocessing, os, signal, time
+import atexit, multiprocessing, os, signal, time
 from pathlib import Path
 import neumann, neumann.sync
 from neumann.env import local
@@ -46,6 +46,9 @@ def wait_for_end_of_node():
     while local.socket_address("data"):
         time.sleep(0.05)
 
+def delete_data():
+    os.rename("data", "tmp/deleted")  # Unlike `rmtree`, this can't collide with the node's writes.
+
 def kill_node():
     os.kill(int(Path("data/lock").read_text()), signal.SIGKILL)
     wait_for_end_of_node()
@@ -62,7 +65,7 @@ def run_main(directory, main):
     ended = run([sys.executable, directory / "job.py"], {"TMPDIR": str(directory / "tmp")})
 
     assert "Traceback" not in ended.err
-    assert list(directory.glob("**/neumann-pool-*")) == []
+    assert [*directory.glob("tmp/neumann-pool-*"), *directory.glob("data/.run/neumann-pool-*")] == []
     return ended
 
 
@@ -136,6 +139,7 @@ def test_the_program_succeeds_once_the_writes_are_uploaded(tmp_path, main):
         pytest.param("    use_pool(write_during_outage)", id="outage at the exit"),
         pytest.param("    use_pool(write_during_outage); wait_for_end_of_node()", id="earlier outage"),
         pytest.param("    use_pool(); kill_node()", id="killed node"),
+        pytest.param("    connect(); close(); use_pool(); delete_data()", id="deleted directory"),
     ],
 )
 def test_the_program_fails_without_a_last_upload(tmp_path, main):
@@ -143,6 +147,33 @@ def test_the_program_fails_without_a_last_upload(tmp_path, main):
 
     assert ended.code == 1
     assert f"keep {tmp_path / 'data'}" in ended.err
+
+
+@pytest.mark.release
+@pytest.mark.parametrize(
+    "main",
+    [
+        pytest.param(
+            """
+    with multiprocessing.get_context("fork").Pool(1, initializer=connect) as pool:
+        pool.apply(write, ["row"])
+        connect()
+        close()
+    delete_data()
+""",
+            id="after the parent's close",
+        ),
+        pytest.param(
+            "    atexit.register(delete_data); connect(); use_pool()", id="after the parent's exit upload"
+        ),
+    ],
+)
+def test_a_program_may_delete_a_store_that_its_main_process_has_closed(tmp_path, main):
+    """Bug: the node can't remove the note of a deleted directory, so such a program exited with 1."""
+    ended = run_main(tmp_path, main)
+
+    assert ended.code == 0, ended.err
+    assert uploaded_keys(tmp_path) == ["row"]
 
 
 @pytest.mark.release
