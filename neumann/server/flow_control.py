@@ -145,9 +145,9 @@ class FlowControl:
 
         # Withdraw, so that the row goes to another worker while this one does not read.
         del offer
-        queue, ticket, _, now_ns = params
+        queue, ticket, _, *rest = params
         await self._node.call("withdraw", (queue, ticket, ""))
-        return await self._read_in_turn(lambda: self._node.offers.offer(queue, ticket, 0, now_ns))
+        return await self._read_in_turn(lambda: self._node.call("offer", (queue, ticket, 0, *rest)))
 
     # --- gets ------------------------------------------------------------------------------------
 

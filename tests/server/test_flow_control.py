@@ -16,6 +16,8 @@ from neumann.config import split_address
 from neumann.format import command, rpc
 from neumann.format.command import row_key
 from neumann.format.find import make_query
+from neumann.format.job_rows import DUE
+from neumann.format.tuple_keys import key
 from neumann.node.replica.responses import FutureSink
 from neumann.server import flow_control
 from neumann.storage.store.store import COLD
@@ -88,6 +90,22 @@ async def assert_all_responses_arrive(server, request):
 @pytest.mark.parametrize("read", READS)
 async def test_large_responses_arrive(server, read):
     await assert_all_responses_arrive(server, READS[read])
+
+
+@pytest.mark.parametrize("count", [(), (2,)], ids=["one row", "several rows"])
+async def test_an_offer_arrives_after_the_buffer_has_drained(server, count):
+    job = {"value": 1, "attempts": 0, "error": ""}
+    await server.node.write(command.encode(command.put(DUE, key("q", 1, "id"), command.pack_value(job))))
+
+    async with congested(server, GET) as (wire, _):
+        wire.send((rpc.REQUEST, REQUEST_COUNT, "offer", ("q", 7, 0, *count, 10**9)))
+        await until(lambda: server.node.offers._dispatchers, "the node has begun the offer")
+        call_id = None
+        while call_id != REQUEST_COUNT:
+            _, call_id, error, result = await wire.response()
+
+    assert error is None
+    assert key("q", 1, "id") in repr(result)
 
 
 async def test_large_rows_arrive_from_the_disk(server):

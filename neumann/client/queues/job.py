@@ -15,12 +15,18 @@ from neumann.client.rows import Delete, Put
 from neumann.client.typed.models import Codec
 from neumann.errors import LockLost, ModelMismatch
 from neumann.format.command import pack_value
-from neumann.format.job_rows import DUE, ERROR_BYTES_MAX, LEASES, TAKEN, check_queue_name, new_job_id
+from neumann.format.job_rows import (
+    DUE,
+    ERROR_BYTES_MAX,
+    LARGE_JOB_BYTES,
+    LEASES,
+    TAKEN,
+    TakenJob,
+    check_queue_name,
+    new_job_id,
+)
 from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import key
-
-_LARGE_BYTES = 4096
-"""A larger job may be near the limit for values, so its first row reserves the space that later ones need."""
 
 
 @dataclass(eq=False)
@@ -56,6 +62,8 @@ class JobClaim:
     so there is no lock.
 
     Attributes:
+        taken: The value of the job's row in `TAKEN`, which includes the retry policy.
+        due_key: The key that the job had in `DUE`, which was its position in the queue.
         timer_key: The key of the row in `DUE` that makes a worker check on this delivery.
         is_completed: Whether a transaction has finished the job.
         has_lapsed: Whether the application has seen `is_lost` or LockLost, and so may have given up on the
@@ -63,6 +71,8 @@ class JobClaim:
     """
 
     lease: Lease
+    taken: TakenJob
+    due_key: str
     timer_key: str
     is_completed: bool = False
     has_lapsed: bool = False
@@ -84,6 +94,12 @@ class JobClaim:
             *removal(LEASES, job_key),
             Delete(DUE, self.timer_key),
         ]
+
+    def unclaimed_row(self, due_key: str) -> Put:
+        """Return the row of the job as it was before this delivery, which then uses no attempt."""
+        taken = self.taken
+        value = {"value": taken["value"], "attempts": taken["attempts"] - 1, "error": taken["error"]}
+        return Put(DUE, due_key, value)
 
 
 def job_codec[V](queue: str, model: type[V] | None) -> Codec[V] | None:
@@ -113,9 +129,9 @@ def new_job(
         value = codec.encode(job_id, value)
 
     row = {"value": value, "attempts": 0, "error": ""}
-    if len(pack_value(value)) > _LARGE_BYTES:
-        # Later rows add an error text and the retry policy. If one of those rows were refused as too large,
-        # the job would block the head of the queue.
+    if len(pack_value(value)) > LARGE_JOB_BYTES:
+        # The job may be near the limit for values, and later rows add an error text and the retry policy. If
+        # one of those were refused as too large, the job would block the head of the queue.
         row["padding"] = bytes(ERROR_BYTES_MAX + 100)
     return job_id, Put(DUE, key(queue, due_ns, job_id), row)
 
