@@ -4,8 +4,8 @@ Workers are stopped, cancelled and abandoned throughout. One *steady* worker run
 long due jobs wait. working.py has the clients' operations and the final checks. At the same time, bad_jobs.py
 runs hanging and crashing jobs in a second queue.
 
-The run covers `work`, `take`, unique keys, `cancel`, and the offers by which a node hands due rows to
-waiting workers.
+The run covers `work` with its bundles, `take`, unique keys, `cancel`, and the offers by which a node hands
+due rows to waiting workers.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from tests.sim.world import World
 
 EVENTS = (
     *("handled jobs", "interrupted handlers", "abandoned jobs", "duplicates", "removed jobs"),
-    *("hanging jobs", "crashing jobs"),
+    *("hanging jobs", "crashing jobs", "bundles"),
     *("offer", "withdraw", "cancelled", "broken connection", "crash", "partition", "transfer"),
 )
 """The events that a report counts. test_queues.py requires that each occurs."""
@@ -88,9 +88,10 @@ async def _script(world: World) -> None:
 
 
 async def _run_clients(world: World, working: Working, name: str, is_over: asyncio.Event) -> None:
-    """Run three producers and two kinds of unreliable workers until `is_over` is set."""
+    """Run three producers, one of bursts, and two kinds of unreliable workers until `is_over` is set."""
     producer = (working.put, working.put, working.put_unique, working.cancel)
-    roles = (producer, producer, producer, (working.work_briefly,), (working.take, working.take, working.die))
+    workers = ((working.work_briefly,), (working.take, working.take, working.die))
+    roles = (producer, producer, producer, (working.put_burst,), *workers)
     async with asyncio.TaskGroup() as group:
         for number, choices in enumerate(roles):
             group.create_task(_run_client(SimClient(world, f"{name}{number}"), choices, is_over))

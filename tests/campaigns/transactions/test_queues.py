@@ -5,9 +5,11 @@ is lost, duplicated or late, and otherwise returns a report that counts the even
 """
 
 from collections import Counter
+from contextlib import nullcontext
 
 import pytest
 
+from neumann.client.queues.bundle import Bundle
 from neumann.client.queues.delivery import Delivery
 from neumann.client.queues.handler import TimeLimit
 from neumann.client.queues.offers import DueRows
@@ -66,6 +68,28 @@ def ignore_the_time_limit(monkeypatch):
     monkeypatch.setattr(TimeLimit, "enforce", lambda self, call: call)
 
 
+def complete_a_whole_bundle(monkeypatch):
+    """A bundle that is dissolved also completes the jobs that have not begun."""
+    dissolve = Bundle.dissolve
+
+    def complete_all(self):
+        self._finished += self._waiting
+        self._waiting.clear()
+        return dissolve(self)
+
+    monkeypatch.setattr(Bundle, "dissolve", complete_all)
+
+
+def wait_for_a_slow_job(monkeypatch):
+    """A bundle keeps its other jobs for as long as a handler runs."""
+    monkeypatch.setattr(Bundle, "dissolving_when_overdue", lambda self: nullcontext())
+
+
+def bundle_retries(monkeypatch):
+    """The node offers jobs together that have had an attempt."""
+    monkeypatch.setattr("neumann.node.reads.offers.may_share_claim", lambda packed: True)
+
+
 @pytest.mark.release("planted")
 @pytest.mark.parametrize(
     ("plant", "symptom"),
@@ -76,6 +100,9 @@ def ignore_the_time_limit(monkeypatch):
         (overwrite_a_unique_key, "added twice"),
         (retry_together, "failed beside a crash"),
         (ignore_the_time_limit, "the end of"),
+        (complete_a_whole_bundle, "was lost"),
+        (wait_for_a_slow_job, "held up in a bundle"),
+        (bundle_retries, "shared a bundle in attempt"),
     ],
 )
 def test_a_planted_bug_is_found(monkeypatch, plant, symptom):

@@ -5,20 +5,26 @@ read the simulation's model, which has every committed version of each row. The 
 tables: DUE (waiting jobs, and timers that recover abandoned ones), TAKEN, LEASES, FAILED and UNIQUE.
 
 A handler that completes its job in a transaction also writes a row, the job's *effect*.
+
+A *burst* is a backlog of jobs that are nearly all very short, so that workers claim them in bundles.
 """
 
 import asyncio
 from collections import Counter, defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise
+from itertools import batched, pairwise
+from typing import NamedTuple
 
 import neumann
 from neumann import Job, Transaction
+from neumann.client.queues.bundle import JOBS_MAX, OVERDUE_S
 from neumann.client.queues.delivery import Delivery
 from neumann.errors import LockLost, QueueTimeout
 from neumann.format.command import unpack_value
 from neumann.format.job_rows import DUE, FAILED, LEASES, TAKEN, UNIQUE, DueKey, is_timer
+from neumann.format.times import NS_PER_S
 from neumann.format.tuple_keys import split_key
 from tests.campaigns.transactions.client import SimClient
 from tests.sim.checkers.violation import require
@@ -29,7 +35,22 @@ _PREFIX = neumann.key(_QUEUE)
 _EFFECTS = "effects"
 _OPTIONS = {"lease_s": 1.0, "attempts_max": 100, "backoff_s": 0.01}
 _STEADY_CONCURRENCY = 4
-_FAILED_SHARE = 0.15
+_BURST_JOBS = 50
+_BURST_PAUSE_S = 0.6
+_BUNDLED_S_MAX = 3 * OVERDUE_S
+"""How long a very short job may stay in a bundle without faults. It includes the writes at both ends."""
+
+
+class _Handler(NamedTuple):
+    """How the handler treats a kind of job: it chooses a duration, and then fails, transacts or returns."""
+
+    durations_s: Sequence[float]
+    failed_share: float
+    transacted_share: float
+
+
+_USUAL = _Handler((0, 0.02, 0.2), failed_share=0.15, transacted_share=0.5)
+_IN_BURST = _Handler((0,) * 20 + (0.001,) * 4 + (0.25,), failed_share=0.04, transacted_share=0.04)
 
 
 class _Failure(Exception):
@@ -52,6 +73,7 @@ class Working:
         self._cancelled: set[str] = set()
         self._unanswered_cancels: Counter[str] = Counter()  # These may have removed their job.
         self._quiet_jobs: set[str] = set()  # Without faults, their number of attempts is exact.
+        self._slow_jobs: set[str] = set()  # jobs whose own handler has outlasted a bundle
         self._failures: Counter[str] = Counter()
         self._problems: list[str] = []  # `work` would only log what a handler raises.
 
@@ -68,6 +90,20 @@ class Working:
             self._quiet_jobs.add(name)
         job_id = await db.queue(_QUEUE).put(name, delay_s=db.random.choice((0, 0, 0.3)))
         self._acknowledged.append((name, job_id))
+
+    async def put_burst(self, db: SimClient) -> None:
+        """Put many short jobs in one transaction, and leave the workers some time for them."""
+
+        async def put_all(tx: Transaction) -> list[tuple[str, str]]:
+            return [(name, tx.queue(_QUEUE).put(name)) for name in names]
+
+        self._count += 1
+        names = [f"burst-{self._count}-{number}" for number in range(_BURST_JOBS)]
+        if self.is_quiet:
+            self._quiet_jobs.update(names)
+        acknowledged = await db.transact(put_all)
+        self._acknowledged += acknowledged
+        await asyncio.sleep(_BURST_PAUSE_S)
 
     async def put_unique(self, db: SimClient) -> None:
         """Put a job with a unique key. The key changes every half second, so puts often collide."""
@@ -141,18 +177,25 @@ class Working:
         name = job.value
         if name in self._cancelled:
             self._problems.append(f"{name} was delivered after it was cancelled")
+        if name in self._quiet_jobs and name in self._returned:
+            self._problems.append(f"{name} ran again after its handler had returned")
         if name in self._quiet_jobs and job.attempts != self._failures[name] + 1:
             self._problems.append(
                 f"{name} is in attempt {job.attempts}, with {self._failures[name]} failures"
             )
 
+        handler = _IN_BURST if name.startswith("burst") else _USUAL
+        duration_s = db.random.choice(handler.durations_s)
+        if duration_s > OVERDUE_S:
+            self._slow_jobs.add(name)
+
         self._running[db.name] += 1
         try:
-            await asyncio.sleep(db.random.choice((0, 0.02, 0.2)))
-            if db.random.random() < _FAILED_SHARE:
+            await asyncio.sleep(duration_s)
+            if db.random.random() < handler.failed_share:
                 self._failures[name] += 1
                 raise _Failure
-            if db.random.random() < 0.5:
+            if db.random.random() < handler.transacted_share:
                 await db.transact(complete)
             else:
                 self._returned.add(name)
@@ -187,6 +230,7 @@ class Working:
         """Check the history of a drained queue."""
         require(not self._problems, "; ".join(self._problems))
         self._check_one_worker_per_job()
+        self._check_bundles()
 
         added = self._added_jobs()
         for name, job_id in self._acknowledged:
@@ -207,6 +251,29 @@ class Working:
             elif table == TAKEN:  # An expired lease may be deleted again, but a delivery ends only once.
                 alternates = all(bool(old.value) != bool(new.value) for old, new in pairwise(versions))
                 require(alternates, f"two workers had the job {key!r}")
+
+    def _check_bundles(self) -> None:
+        """Require that bundles are small, have only first attempts, and do not wait for a slow job."""
+        bundles = [claims for claims in self._claims_by_entry().values() if len(claims) > 1]
+        self._world.counts["bundles"] = len(bundles)
+
+        for claims in bundles:
+            require(len(claims) <= JOBS_MAX, f"one entry claimed {len(claims)} jobs")
+            for name, attempts, held_s in claims:
+                require(attempts == 1, f"{name} shared a bundle in attempt {attempts}")
+                if name in self._quiet_jobs and name not in self._slow_jobs:
+                    require(held_s <= _BUNDLED_S_MAX, f"{name} was held up in a bundle for {held_s:.2f} s")
+
+    def _claims_by_entry(self) -> dict[int, list[tuple[str, int, float]]]:
+        """Return {index: [(name, attempt, seconds until the delivery ended)]} for the entries that claim."""
+        claims = defaultdict(list)
+        for (table, key), versions in self._world.committed.model.versions.items():
+            if table == TAKEN and key.startswith(_PREFIX):
+                for claim, end in batched(versions, 2, strict=True):
+                    job = unpack_value(claim.value)
+                    held_s = (end.time_ns - claim.time_ns) / NS_PER_S
+                    claims[claim.revision].append((job["value"], job["attempts"], held_s))
+        return claims
 
     def _check_ending(self, name: str) -> None:
         """Require that the job ended at most once, and that it did not just vanish."""
