@@ -15,6 +15,7 @@ import neumann
 from neumann.client.queues.delivery import Delivery
 from neumann.errors import LockLost
 from neumann.format.job_rows import LEASES
+from tests.client.intercepting import intercept
 from tests.client.queues.simulating import simulate
 
 
@@ -184,5 +185,37 @@ def test_a_job_that_exceeds_its_time_limit_uses_an_attempt_once_its_handler_has_
         (failed,) = [job async for job in queue.failed()]
         assert failed.value == "hanging"
         assert failed.error.startswith("TimeoutError")
+
+    simulate(script)
+
+
+@pytest.mark.integration
+def test_a_time_limit_does_not_count_the_wait_for_a_blocked_event_loop():
+    """Bug: the limit began before the handler, which was then cancelled at its first `await`."""
+
+    async def script(db, queue):
+        async def claim_together(real, *arguments):
+            index = await real(*arguments)
+            if not blocks_s:
+                await claims.wait()
+            return index
+
+        async def handle(job):
+            if blocks_s:
+                await asyncio.sleep(0.01)
+            else:
+                blocks_s.append(2)
+
+        # A virtual clock stands still while the loop is blocked, so the first handler moves the worker's.
+        blocks_s = []
+        db.transport.context.monotonic_s = lambda: db.world.loop.time() + sum(blocks_s)
+        await queue.put(1)
+        await queue.put(2)
+        claims = asyncio.Barrier(2)
+        intercept(db, "commit", claim_together)
+
+        result = await queue.work(handle, concurrency=2, time_limit_s=1, until_empty=True)
+
+        assert result == neumann.WorkResult(done=2)
 
     simulate(script)
