@@ -30,6 +30,7 @@ def neutral_signature(function):
     """Return the signature as text, without the words that tell the two APIs apart."""
     text = str(written_signature(function)).replace("SyncWatch", "Generator[Change]")
     text = text.replace("AbstractAsyncContextManager", "Iterator").replace("Awaitable[T]", "T")
+    text = re.sub(r" \| AsyncIterable\[tuple\[str, \w+\]\]", "", text)  # Only the async `put_many` takes one.
     return re.sub("Async|Sync", "", text)
 
 
