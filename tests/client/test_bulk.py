@@ -330,6 +330,48 @@ def test_update_all_respects_the_writes_that_follow_its_read(db):
     assert db.expires_in("t", "extended") > 0
 
 
+@pytest.mark.parametrize("key", ["first", "last"])
+@pytest.mark.parametrize("write", ["put", "delete", "extend"])
+def test_update_all_notices_a_single_write_at_either_end_of_its_batch(db, write, key):
+    db.put_many("t", {"first": 1, "last": 1})
+    pending = [
+        {
+            "put": neumann.Put("t", key, 10),
+            "delete": neumann.Delete("t", key),
+            "extend": neumann.Extend("t", key, db.get("t", key).revision, HOUR_S),
+        }[write]
+    ]
+
+    def double_after_a_write(value):
+        if pending:
+            db.batch([pending.pop()])
+        return value * 2
+
+    stop_clock(db)
+    db.update_all("t", double_after_a_write)
+
+    assert values_of(db).get(key) == {"put": 20, "delete": None, "extend": 2}[write]
+    assert bool(db.expires_in("t", key)) == (write == "extend")
+
+
+def test_update_all_keeps_expiry_without_a_second_attempt(db):
+    db.put("t", "permanent", 1)
+    db.put("t", "expiring", 1, expires_in=HOUR_S)
+    commits = []
+
+    async def count_commit(real, *arguments):
+        commits.append(arguments)
+        return await real(*arguments)
+
+    stop_clock(db)
+    intercept(db, "commit", count_commit)
+    db.update_all("t", lambda value: value * 2)
+
+    assert len(commits) == 1
+    assert db.expires_in("t", "permanent") is None
+    assert 0 < db.expires_in("t", "expiring") <= HOUR_S
+
+
 def test_delete_all_deletes_only_the_rows_that_still_match(db):
     change_rows_before_the_next_commit(db)
 

@@ -1,7 +1,7 @@
 """Implements `update_all` and `delete_all`, which go through the selected rows in key order (bulk.py).
 
-Each row's revision is a condition of its batch. After a conflict, the batch is cut at the rows that others
-have changed, and each of those gets an `update` of its own. So a busy row never makes the others start again.
+A batch fails if one of its rows has changed since it was read. It is then cut at the rows that others have
+changed, and each of those gets an `update` of its own. So a busy row never makes the others start again.
 
 A sweep works in steps, so that the async and the sync store can each run the application's callbacks between
 them. Only the calling task or thread uses it.
@@ -16,12 +16,12 @@ from typing import Any, NamedTuple
 
 from neumann.client import arguments, reads, writes
 from neumann.client.find import PageReader, StoredRow
-from neumann.client.row_cache import Version
 from neumann.client.rows import revision_of
-from neumann.client.transport import Transport
+from neumann.client.transport import Scanned, Transport
 from neumann.client.typed.bulk import Batch, halves, leaves_doubt, name_row, report
 from neumann.client.typed.plain import AnyCodec
 from neumann.client.typed.records import record
+from neumann.client.watch import newest_index
 from neumann.errors import BadInput, ConditionFailed
 from neumann.format import command
 from neumann.format.command import EXPIRY_TABLE, pack_value, unpack_value
@@ -150,13 +150,16 @@ class Sweep:
         """Return a row's new packed value, or None to delete it. Raise _Unchanged to leave it."""
         raise NotImplementedError
 
-    async def _operations(self, changes: list[_Change]) -> list[command.Operation]:
-        """Return the batch that makes these changes."""
+    async def _operations(self, changes: list[_Change]) -> tuple[list[command.Operation], Scanned | None]:
+        """Return the batch that makes these changes, and any ranges that must be unchanged for it."""
         raise NotImplementedError
 
     def _how_far(self, last_in_doubt: str) -> tuple[str, dict[str, object]]:
         """Return the text and the detail for an error. `last_in_doubt` is a key, or "" without a doubt."""
         raise NotImplementedError
+
+    async def _before_read(self) -> None:
+        """Do what precedes the read of each page."""
 
     async def _after_write(self) -> None:
         """Do what follows each successful write."""
@@ -187,6 +190,7 @@ class Sweep:
         """Read a page unless the current one has more rows. Return whether any row is left."""
         while not self._unseen and not self.selection.is_at_end:
             self._lifetime.check()
+            await self._before_read()
             self._unseen.extend(await self.selection.read())
         return bool(self._unseen)
 
@@ -219,14 +223,16 @@ class Sweep:
 
     async def _write_or_split(self, changes: list[_Change]) -> Sequence[list[_Change] | str]:
         """Commit the changes as one batch. If it is refused, return the parts to write instead."""
-        operations = await self._operations(changes)
+        operations, scanned = await self._operations(changes)
         self._lifetime.check()
         self._last_sent = changes[-1].key
         try:
-            await self._transport.commit(command.batch(operations))
+            await self._transport.commit(command.batch(operations), scanned)
         except ConditionFailed:
             self._last_sent = ""
             self._has_conflicted = True
+            if scanned is not None:  # The conflict may be with another row.
+                return [changes]
             return await self._cut_at_conflicts(changes)
         except BadInput as error:
             self._last_sent = ""
@@ -274,14 +280,15 @@ class DeleteAll(Sweep):
     def replacement(self, key: str, stored: bytes) -> None:
         return None
 
-    async def _operations(self, changes: list[_Change]) -> list[command.Operation]:
+    async def _operations(self, changes: list[_Change]) -> tuple[list[command.Operation], None]:
         table = self._codec.table
         # Without `where`, a row is deleted whatever was written to it meanwhile.
         is_conditional = self.selection.has_condition
-        return [
+        deletes: list[command.Operation] = [
             (command.DELETE, table, key, (command.REVISION, revision) if is_conditional else None, None)
             for key, revision, _ in changes
         ]
+        return deletes, None
 
     def _how_far(self, last_in_doubt: str) -> tuple[str, dict[str, object]]:
         doubt = ", and perhaps one more batch" if last_in_doubt else ""
@@ -289,7 +296,12 @@ class DeleteAll(Sweep):
 
 
 class UpdateAll(Sweep):
-    """One `update_all`."""
+    """One `update_all`.
+
+    At first, the leader checks that nobody has written to a batch's range of keys or to any expiry record,
+    as it does for the scans of a transaction. That costs nothing for each row. Once that check has failed,
+    each row and its expiry record are conditions instead, which other writes do not disturb.
+    """
 
     def __init__(
         self, transport: Transport, codec: AnyCodec[Any], function: Callable[[Any], Any], **options: Any
@@ -297,6 +309,11 @@ class UpdateAll(Sweep):
         arguments.check_callable("function", function)
         super().__init__(transport, codec, **options)
         self._function = function
+        self._index_before_page = 0
+
+    async def _before_read(self) -> None:
+        if not self._has_conflicted:
+            self._index_before_page = await newest_index(self._transport)
 
     def collect_batch(self) -> None:
         """Call the function for the next rows, until they fill a batch or the page ends."""
@@ -348,25 +365,38 @@ class UpdateAll(Sweep):
             return False
         return packed == pack_value(self._apply(lambda value: value, key, stored))
 
-    async def _operations(self, changes: list[_Change]) -> list[command.Operation]:
+    async def _operations(self, changes: list[_Change]) -> tuple[list[command.Operation], Scanned | None]:
         table = self._codec.table
-        record_keys = [command.expiry_key(table, change.key) for change in changes]
-        # Until a batch fails, assume that no row has an expiry record. The batch checks that.
-        records: list[Version] = [None] * len(changes)
-        if self._has_conflicted:
-            addresses = [(EXPIRY_TABLE, record_key) for record_key in record_keys]
-            records = await self._transport.read_many(addresses, stale=False)
+        has_conditions = self._has_conflicted
+        operations: list[command.Operation] = [
+            (command.PUT, table, key, (command.REVISION, revision) if has_conditions else None, packed)
+            for key, revision, packed in changes
+        ]
+        if has_conditions:
+            return operations + await self._keeping_expiry(changes), None
 
-        operations: list[command.Operation] = []
+        first_record = await reads.read_page(self._transport, EXPIRY_TABLE, limit=1)
+        if first_record.rows or first_record.cursor:
+            operations += await self._keeping_expiry(changes)
+        spans = [(table, changes[0].key, changes[-1].key + reads.NEXT), (EXPIRY_TABLE, "", "")]
+        return operations, Scanned(self._index_before_page, spans)
+
+    async def _keeping_expiry(self, changes: list[_Change]) -> list[command.Operation]:
+        """Read the expiry records of these rows, and return the operations that keep them."""
+        record_keys = [command.expiry_key(self._codec.table, change.key) for change in changes]
+        addresses = [(EXPIRY_TABLE, record_key) for record_key in record_keys]
+        records = await self._transport.read_many(addresses, stale=False)
+
+        checks = []
         kept_records = []
-        for (key, revision, packed), record_key, version in zip(changes, record_keys, records, strict=True):
-            operations.append((command.PUT, table, key, (command.REVISION, revision), packed))
-            operations.append(writes.record_is_unchanged(record_key, version))
-            if kept := writes.kept_expiry(record_key, version, revision):
+        for change, record_key, version in zip(changes, record_keys, records, strict=True):
+            if self._has_conflicted:
+                checks.append(writes.record_is_unchanged(record_key, version))
+            if kept := writes.kept_expiry(record_key, version, change.revision):
                 is_not_fenced, kept_record = kept
-                operations.append(is_not_fenced)
+                checks.append(is_not_fenced)
                 kept_records.append(kept_record)
-        return operations + kept_records  # The leader looks for expiry records only at the end of a batch.
+        return checks + kept_records  # The leader looks for expiry records only at the end of a batch.
 
     async def _after_write(self) -> None:
         await record(self._transport, self._codec.table, self._codec.model)
