@@ -47,6 +47,11 @@ def _shared(text: str, run: str, peer: str = _SQLITE) -> Row:
     return Row("shared", text, f"{run}_sync_per_s", _RATE, peer, f"{run}_{peer.lower()}_per_s")
 
 
+def _update_all(text: str, kind: str) -> Row:
+    figure, loop_figure = f"{kind}_update_all_cpu_s", f"{kind}_loop_cpu_s"
+    return Row("bulk_writes", text, figure, _S, "a loop of `update`", loop_figure, peer_side=OURS)
+
+
 def _backup(text: str, case: str) -> Row:
     return Row("backup_speed", text, f"{case}_s", _S, _ETCD)
 
@@ -81,6 +86,10 @@ TABLES = {
         ),
         Row("queue", "jobs that one worker adds, takes and finishes", "done_per_s", _RATE, _ETCD),
         Row("put_python_client", "puts from 256 tasks that share a Python client", "rate", _RATE, _ETCD),
+        Row("http_kv", "PUT or GET over HTTP, on 64 connections to all nodes", "rate", _RATE, _ETCD),
+        Row("bulk_load", "rows in atomic batches of 100, with 16 batches in flight", "rate", _RATE, _ETCD),
+        Row("put_pipelined", "puts, on 8 connections with 32 in flight each", "rate", _RATE, _ETCD),
+        Row("get_linearizable", "linearizable gets, with as many in flight", "rate", _RATE, _ETCD),
         Row("failover", "from a kill of the leader to the next accepted write", "p50_ms", _MS, _ETCD),
     ),
     "shared": (
@@ -106,6 +115,8 @@ TABLES = {
             _RATE,
             _SQLITE,
         ),
+        Row("shared", "gets of rows that are not cached", "calls_get_uncached_per_s", _RATE, _SQLITE),
+        Row("shared", "gets of absent keys", "calls_get_absent_per_s", _RATE, _SQLITE),
         Row(
             "shared",
             "rows of a `get_many` of 10,000 that are not cached",
@@ -114,6 +125,8 @@ TABLES = {
             _SQLITE,
         ),
         Row("shared", "SQL counts of all 5,000 rows", "calls_count_per_s", _RATE, _SQLITE),
+        Row("sql_filter", "rows that a SQL filter reads in a CPU second", "fifth_rows_per_s", _RATE, _SQLITE),
+        Row("sql_join", "rows of a SQL join on the key, in a CPU second", "join_rows_per_s", _RATE, _SQLITE),
         Row(
             "ycsb",
             "half reads and half updates, on 50,000 rows with 4 MiB of cache",
@@ -123,7 +136,21 @@ TABLES = {
         ),
         Row("find", "an indexed lookup among 1,000,000 rows", "lookup_large_us", _US, _SQLITE),
         Row("find", "the build of that index", "build_s", _S, _SQLITE),
-        Row("queue_shared", "empty jobs that one process drains", "processes_1_per_s", _RATE, "huey"),
+        Row("queue_shared", "empty jobs that `work` drains in one process", "workers_1_per_s", _RATE, "huey"),
+        Row("queue_shared", "the same in 16 processes", "workers_16_per_s", _RATE, "huey"),
+        Row(
+            "queue_shared",
+            "empty jobs that a loop of `take` drains",
+            "processes_1_per_s",
+            _RATE,
+            "huey",
+            "workers_1_per_s",
+        ),
+    ),
+    "bulk": (
+        Row("bulk_writes", "`put_many` of dicts", "put_many_cpu_s", _S, "batches", "batches_cpu_s", OURS),
+        _update_all("`update_all` of dicts", "dict"),
+        _update_all("`update_all` of dataclasses", "dataclass"),
     ),
     "files": (
         Row("imports", "`import` from JSON Lines", "jsonl_s", _S, _SQLITE),
