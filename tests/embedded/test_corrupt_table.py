@@ -39,7 +39,7 @@ def test_the_remedy_of_a_read_restores_every_row(data, repo):
     with neumann.sync.open(data, repo=repo) as db, pytest.raises(Corrupt) as failure:
         db.get("t", "before")
 
-    [restore] = re.findall(r"neumann-admin ([^;]+)", failure.value.remedy)
+    [restore] = re.findall(r"neumann-admin (restore [^;]+)", failure.value.remedy)
     assert run_admin_process(*shlex.split(restore)).code == 0
     with neumann.sync.open(data, repo=repo) as db:
         assert keys(db) == ["after", "before"]
@@ -50,7 +50,7 @@ def test_the_remedy_of_a_check_restores_every_row(data, repo):
     checked = run_admin_process("verify-checksums", "--data-dir", data)
     assert checked.code == Corrupt.exit_code
 
-    [restore] = re.findall(r"neumann-admin (restore .+)", checked.out)
+    [restore] = re.findall(r"neumann-admin (restore [^;\n]+)", checked.out)
     assert run_admin_process(*shlex.split(restore), "--repo", repo).code == 0
     with neumann.sync.open(data, repo=repo) as db:
         assert keys(db) == ["after", "before"]

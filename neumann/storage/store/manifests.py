@@ -120,8 +120,4 @@ def _require_tables(disk: Disk, directory: str, manifest: Manifest, path: str) -
     for ref in manifest.tables:
         table = posixpath.join(directory, names.table_name(ref.digest))
         if not disk.exists(table):
-            raise Corrupt(
-                f"{table} is missing, and {path} names it",
-                remedy="fetch it from a peer or from a backup of that snapshot",
-                detail={"path": table},
-            )
+            raise Corrupt(f"{table} is missing, and {path} names it", detail={"path": table})

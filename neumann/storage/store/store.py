@@ -290,7 +290,6 @@ class LsmTree:
         if not self._disk.exists(path):
             raise Corrupt(
                 f"{path} is missing, and the manifest of snapshot {manifest.snapshot_id} names it",
-                remedy="fetch it from a peer or from a backup of that snapshot",
                 detail={"path": path},
             )
         return Table(self._disk, path, ref, self.cache)

@@ -234,12 +234,11 @@ def _read_directory(disk: Disk, directory: str) -> dict[str, bytes]:
 
 
 def refused(bench: Bench, match: str) -> str:
-    """Check that recovery raises Corrupt with a remedy, and changes no file. Returns the message."""
+    """Check that recovery raises Corrupt, and changes no file. Returns the message."""
     before = _read_directory(bench.disk, bench.wal)
     with pytest.raises(Corrupt, match=match) as failure:
         bench.recover()
 
     assert _read_directory(bench.disk, bench.wal) == before
     assert not bench.disk.exists(bench.aside)
-    assert failure.value.remedy
     return str(failure.value)

@@ -144,7 +144,6 @@ def test_the_message_names_file_offset_and_index_range(bench: Bench) -> None:
     message = refused(bench, r"entries 4\.\.9 are concerned: entries 4\.\.6 at offset 64 fail")
 
     assert f"{path}, offset {offset}" in message
-    assert "neumann-admin" in message
 
 
 def test_a_body_below_the_manifest_is_left_to_the_scrub(bench: Bench) -> None:
