@@ -120,11 +120,18 @@ class LoneStore:
 
     def read(self) -> list[str] | NeumannError:
         """Return the keys, or the error of `open` or of the read."""
+        keys = None
         try:
             with self.open() as db:
-                return [row.key for row in db.scan("t")]
+                keys = [row.key for row in db.scan("t")]
         except NeumannError as error:
-            return error
+            if keys is None:
+                return error
+
+            # A corrupt segment can't be uploaded, so `close` fails, and advises this.
+            with self.open() as db:
+                db.wait_protected(timeout_s=60)
+        return keys
 
     def paste(self, advice: str) -> None:
         """Run the commands of the advice in order, until one succeeds."""
