@@ -5,6 +5,8 @@ ended with it, a restore lacked its rows.
 """
 
 import sys
+import tempfile
+from pathlib import Path
 
 import pytest
 
@@ -60,12 +62,14 @@ if __name__ == "__main__":
 def run_main(directory, main):
     """Run MODULE from a file, with this indented code as its main part, and check that it leaves no note."""
     (directory / "job.py").write_text(MODULE + main)
-    (directory / "tmp").mkdir()
 
-    ended = run([sys.executable, directory / "job.py"], {"TMPDIR": str(directory / "tmp")})
+    # A fork server's socket is in TMPDIR, and the test's own directory can be too long for its address.
+    with tempfile.TemporaryDirectory(dir="/tmp") as temporary:
+        ended = run([sys.executable, directory / "job.py"], {"TMPDIR": temporary})
+        notes = list(Path(temporary).glob("neumann-pool-*"))
 
     assert "Traceback" not in ended.err
-    assert [*directory.glob("tmp/neumann-pool-*"), *directory.glob("data/.run/neumann-pool-*")] == []
+    assert [*notes, *directory.glob("data/.run/neumann-pool-*")] == []
     return ended
 
 
