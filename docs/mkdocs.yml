@@ -72,8 +72,12 @@ nav:
               - reference/edge-cases/frameworks.md
               - reference/edge-cases/undo.md
               - reference/edge-cases/backups.md
+              - reference/edge-cases/restores.md
+              - reference/edge-cases/fencing.md
               - reference/edge-cases/repositories.md
-              - reference/edge-cases/operations.md
+              - reference/edge-cases/monitoring.md
+              - reference/edge-cases/deployment.md
+              - reference/edge-cases/security.md
               - reference/edge-cases/sizing.md
               - reference/edge-cases/older-releases.md
       - Changelog: files/CHANGELOG.md
