@@ -10,6 +10,7 @@ nav:
       - Python:
           - First steps: guides/python.md
           - guides/embedding.md
+          - guides/embedded-cluster.md
           - guides/rows.md
           - guides/typed-tables.md
           - guides/transactions.md

@@ -1,7 +1,7 @@
 """Three applications live through an outage, grow to five, shrink to three, and go back in time.
 
-They follow docs/guides/embedding.md, run its examples, and use no command line. Each application is a process
-that keeps a copy of the table `flags` with a watch.
+They follow docs/guides/embedded-cluster.md, run its examples, and use no command line. Each application is a
+process that keeps a copy of the table `flags` with a watch.
 """
 
 import sys
@@ -38,7 +38,7 @@ def run_example(text):
 
 
 def examples_in(section):
-    page_blocks = blocks(DOCS / "guides/embedding.md")
+    page_blocks = blocks(DOCS / "guides/embedded-cluster.md")
     return [block.text for block in page_blocks if (block.section, block.language) == (section, "python")]
 
 

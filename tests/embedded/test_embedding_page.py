@@ -1,6 +1,6 @@
 """The examples in docs/guides/embedding.md print what the page shows, with a directory in place of S3.
 
-test_cluster_life.py runs the examples that change a running cluster.
+The first program of embedded-cluster.md runs here too. test_cluster_life.py runs that page's other examples.
 """
 
 import sys
@@ -19,14 +19,13 @@ from tests.support.shown import assert_shown, results_in_comments
 pytestmark = pytest.mark.integration
 
 PAGE = DOCS / "guides/embedding.md"
-CLUSTER_SECTIONS = "A cluster", "Add instances", "Remove instances", "Go back in time"
 
 
 @pytest.mark.timeout(300)
 def test_the_blocks_in_order(tmp_path):
     """A reader runs the code blocks from top to bottom in one directory."""
     here = ["env", "-C", tmp_path, f"PATH={BIN}:/usr/bin:/bin"]
-    page_blocks = [block for block in blocks(PAGE) if block.section not in CLUSTER_SECTIONS]
+    page_blocks = list(blocks(PAGE))
     assert {block.language for block in page_blocks} >= {"python", "console"}
 
     for block in page_blocks:

@@ -16,7 +16,8 @@ EXECUTED = {
     "guides/backup-and-restore.md": {"console", "toml"},  # test_backup_page.py
     "guides/second-site.md": {"console"},  # test_backup_page.py
     "guides/staging.md": {"console"},  # test_backup_page.py
-    "guides/embedding.md": {"console", "python"},  # tests/embedded/test_{embedding_page,cluster_life}.py
+    "guides/embedding.md": {"console", "python"},  # tests/embedded/test_embedding_page.py
+    "guides/embedded-cluster.md": {"python"},  # tests/embedded/test_{embedding_page,cluster_life}.py
     "guides/monitoring.md": {"console"},  # test_operations_pages.py
     "guides/security.md": {"console"},  # test_operations_pages.py
     "guides/sizing.md": {"console"},  # test_operations_pages.py

@@ -93,9 +93,9 @@ def cluster_settings(*names):
 
 
 def run_example_cluster(python, root, repository):
-    """Run the three members of the embedding guide's cluster on loopback. Return each one's first line."""
-    page = DOCS / "guides/embedding.md"
-    [program] = [block.text for block in blocks(page) if block.section == "A cluster"]
+    """Run the three members of the guide's embedded cluster on loopback. Return each one's first line."""
+    page = DOCS / "guides/embedded-cluster.md"
+    [program] = [block.text for block in blocks(page) if block.section == "Start a cluster"]
     program = program.replace("s3://backups/app", str(repository))
     for number, port in enumerate(free_ports(3), 1):
         program = program.replace(f"10.0.0.{number}:7878", f"127.0.0.1:{port}")
