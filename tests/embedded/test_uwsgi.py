@@ -1,9 +1,15 @@
-"""A protected store under real uWSGI, whose master opens it and then forks without Python's hooks."""
+"""A protected store under real uWSGI, whose master opens it and then forks without Python's hooks.
+
+A worker hangs if a thread of the master holds the GIL at its fork, as docs/reference/edge-cases/embedding.md
+says. Those threads handle the node's start and its death, so the tests let no fork coincide with either.
+"""
 
 import os
 import signal
 import urllib.request
+from collections import Counter
 from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -21,12 +27,18 @@ REQUESTS_PER_WORKER = 2
 REQUESTS_PER_ROUND = 3 * REQUESTS_PER_WORKER
 """More than two workers serve, so one of them has been replaced."""
 APPLICATION = """
+import logging
 import os
+import time
 import neumann.sync
 
+logging.basicConfig(level=logging.INFO)
 db = neumann.sync.open("data", protect="backups", timeout_s=60)
 with db.lock("migration"):
     db.put("counters", "visits", 0)
+
+while not os.path.exists("may-fork"):
+    time.sleep(0.05)
 
 def application(environ, start_response):
     visits = db.update("counters", "visits", lambda count: count + 1)
@@ -50,6 +62,8 @@ def start_uwsgi(tmp_path, free_ports):
             *options,
         ]
         servers.append(server := Process("uwsgi", command, tmp_path / "log"))
+        wait_until_settled(server, starts=1)
+        (tmp_path / "may-fork").touch()
         server.wait_until(lambda: "spawned uWSGI worker 2" in server.log.read_text(), 120, "serving")
         return server, f"http://{address}"
 
@@ -61,6 +75,14 @@ def start_uwsgi(tmp_path, free_ports):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
             server.kill()
+
+
+def wait_until_settled(server, starts):
+    """Wait until the master has handled SAFE, which is the last message of each of the node's `starts`."""
+    server.wait_until(lambda: server.log.read_text().count("SAFE") >= starts, 120, "SAFE")
+
+    threads = Path(f"/proc/{server.pid}/task")
+    wait_until(lambda: all("(sleeping)" in (thread / "status").read_text() for thread in threads.iterdir()))
 
 
 def visit(url):
@@ -76,9 +98,14 @@ def test_recycled_workers_keep_serving_and_every_write_is_restored(tmp_path, sta
     server, url = start_uwsgi("--max-requests", REQUESTS_PER_WORKER, "--min-worker-lifetime", "0")
     responses = [visit(url) for _ in range(REQUESTS_PER_ROUND)]
 
-    # The death of the node process ends the master's connections. A worker starts the next one.
-    killed = node_pid(tmp_path / "data")
-    os.kill(killed, signal.SIGKILL)
+    # The master replaces each worker that has served its last request.
+    requests_by_worker = Counter(worker for _, worker in responses)
+    recycled = list(requests_by_worker.values()).count(REQUESTS_PER_WORKER)
+    server.wait_until(lambda: server.log.read_text().count("Respawned") == recycled, 120, "respawning")
+
+    # The death of the node process wakes the master's threads, and the next one is started.
+    os.kill(node_pid(tmp_path / "data"), signal.SIGKILL)
+    wait_until_settled(server, starts=2)
     responses += [visit(url) for _ in range(REQUESTS_PER_ROUND)]
 
     counts, workers = zip(*responses, strict=True)
@@ -102,7 +129,8 @@ def test_the_warnings_of_the_node_reach_a_worker(tmp_path, start_uwsgi):
 
     def is_outage_logged():
         visit(url)
-        return str(tmp_path / "backups") in server.log.read_text()
+        lines = server.log.read_text().splitlines()
+        return any(str(tmp_path / "backups") in line for line in lines if not line.startswith("INFO"))
 
     wait_until(is_outage_logged, every_s=0.2)
 
