@@ -37,10 +37,14 @@ optional_step() {
     step "$@" || { (($? == 2)) && echo "SKIPPED $1: it is not possible here; its output above says why"; }
 }
 
-# Prints the times of all steps, and what the output in $work/*.log reports as skipped. Then it exits with $status.
+# Prints the times of all steps, and what the output in $work/*.log reports as too costly or as skipped. Then it exits
+# with $status.
 finish() {
     cat "$work/steps"
     echo "$program: $((SECONDS / 60)) min $((SECONDS % 60)) s in total, exit code $status"
+    if grep --text --no-filename '^TOO COSTLY' "$work"/*.log 2>/dev/null; then
+        echo "$program: make these tests cheaper, or move them to the release tier; see Test in CONTRIBUTING.md"
+    fi
     echo "$program: skipped for lack of a tool or a permission:"
     grep --text --no-filename '^SKIPPED' "$work"/*.log | sort -u || echo "nothing"
     exit "$status"

@@ -36,6 +36,31 @@ def test_long(expensive): ...
 def test_bug(): ...
 """
 
+COSTLY_TESTS = """
+import time
+import pytest
+from tests.support import costs
+
+costs.GATE_LIMIT_S = 0.06
+
+def compute():
+    end_s = time.process_time() + 0.15
+    while time.process_time() < end_s: ...
+
+@pytest.fixture(scope="module")
+def shared(): compute()
+
+def test_first_user_of_a_fixture(shared): ...
+
+def test_offender(): compute()
+
+@pytest.mark.costly("data loss")
+def test_exempt(): compute()
+
+@pytest.mark.release
+def test_outside_the_gate(): compute()
+"""
+
 
 @pytest.fixture
 def project(tmp_path):
@@ -95,6 +120,16 @@ def test_the_default_tier_imports_only_files_that_have_one_of_its_tests():
     imported = {path for path in ROOT.glob("tests/**/test_*.py") if tiers.is_needed_by_default(path)}
 
     assert imported == with_tests, "give the other files `pytestmark = pytest.mark.integration`"
+
+
+@pytest.mark.integration
+def test_only_a_costly_test_without_an_excuse_is_reported(project):
+    (project / "tests/test_sample.py").write_text(COSTLY_TESTS)
+
+    options = "-q", "--all", "--costs", "1"
+    summary = must(["env", "-C", project, sys.executable, "-m", "pytest", *options])
+
+    assert re.findall(r"^TOO COSTLY \S+::test_(\w+)", summary, re.MULTILINE) == ["offender"]
 
 
 def test_the_release_check_has_every_part_of_the_release_tier():
