@@ -70,9 +70,6 @@ TABLES = {
         Row("transact_16", "three nodes: transactions of 16 workers", "done_per_s", _RATE, _ETCD),
         _shared("one machine: repeated gets of the same rows", "get_1"),
         _shared("one machine: puts of one process", "put_1"),
-        _shared("one machine: puts of 16 processes", "put_16"),
-        _backup("a first backup of 500,000 rows", "first_light_loopback"),
-        _recovery("the slowest restore of a busy store with 300,000 rows", "crashed_restore_s"),
     ),
     "cluster": (
         Row("put_single", "the median latency of one put at a time", "p50_ms", _MS, _ETCD),
