@@ -55,6 +55,7 @@ nav:
               - reference/python/without-asyncio.md
               - reference/python/backups.md
               - reference/python/status.md
+              - reference/python/frameworks.md
           - reference/cli.md
           - reference/config.md
           - reference/http.md
@@ -136,6 +137,7 @@ plugins:
             docstring_style: google
             docstring_options: { returns_multiple_items: false, returns_named_value: false }
             docstring_section_style: list
+            extensions: [../../scripts/_site_extension.py]
             separate_signature: true
             line_length: 80
             show_bases: false

@@ -2,8 +2,11 @@
 
 The pages are written to be read in the repository, so they link to examples, deployment files and source
 code. Each such file becomes a page of the site, and the link is redirected to it.
+
+`--check` prepares nothing, and exits 1 if the signatures in the built site are incomplete.
 """
 
+import html
 import inspect
 import json
 import os
@@ -14,7 +17,8 @@ import sys
 from pathlib import Path
 
 import neumann
-from scripts._reference import public_members, python_topics
+import neumann.contrib
+from scripts._reference import CONSTRUCTED, public_members, python_topics, shown_signature
 
 ROOT = Path(__file__).resolve().parents[1]
 DOCS = ROOT / "docs"
@@ -25,10 +29,12 @@ _LINK = re.compile(r"(?ms)^```.*?^```$|\]\((?!https?:)(?P<target>[^)#\s]+)")
 """The path of a relative link. A code block matches as a whole, so that nothing in it counts as a link."""
 _SOURCE_LINK = re.compile(r"\[`(neumann[\w.]+)`\]\(\S+\.py\)")
 """A link of reference/python.md from a public name to its source file."""
+_RENDERED_SIGNATURE = re.compile(r'(?s)<div class="[^"]*doc-signature.*?</div>')
+_CONSTANT_AS_DEFAULT = re.compile(r"= ?([\w.]*\b_?[A-Z][A-Z\d_]+)\b")
 _NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n"
 
 
-def main() -> None:
+def prepare() -> None:
     if BUILD.exists():
         shutil.rmtree(BUILD)
     PAGES.mkdir(parents=True)
@@ -37,6 +43,7 @@ def main() -> None:
 
     pages = [add_page(page) for page in (*ROOT.glob("*.md"), *DOCS.rglob("*.md"))]
     pages += [add_python_topic(title, names) for title, names in python_topics().items()]
+    (BUILD / "defaults.json").write_text(json.dumps(public_defaults()))  # for _site_extension.py
 
     # Every page must appear in the navigation.
     navigation = (DOCS / "mkdocs.yml").read_text().split()
@@ -108,8 +115,10 @@ def from_github_dialect(text: str) -> str:
 def add_python_topic(title: str, names: list[str]) -> Path:
     """Write a page on which mkdocstrings renders the docstrings of these public names."""
     lines = [f"# {title}"]
+    if title == "Frameworks":  # The package's docstring warns of pickle.
+        lines += ["", inspect.getdoc(neumann.contrib)]
     for name in names:
-        lines += ["", f"::: {name}", f"    options: {json.dumps(rendering_options(pydoc.locate(name)))}"]
+        lines += ["", f"::: {name}", f"    options: {json.dumps(rendering_options(name))}"]
 
     page = PAGES / "reference/python" / f"{title.lower().replace(' ', '-')}.md"
     page.parent.mkdir(exist_ok=True)
@@ -117,21 +126,66 @@ def add_python_topic(title: str, names: list[str]) -> Path:
     return page
 
 
-def rendering_options(value: object) -> dict[str, object]:
-    """Return the options of mkdocstrings for a public object, which choose the members of a class."""
+def rendering_options(name: str) -> dict[str, object]:
+    """Return the options of mkdocstrings for a public name, which choose the members of a class."""
+    value = pydoc.locate(name)
     if not inspect.isclass(value):
         return {}
 
-    # The subclasses of Store would repeat all its methods.
-    is_store = issubclass(value, neumann.Store)
-    members = [name for name in public_members(value) if not is_store or name in vars(value)]
+    members = rendered_members(value)
     return {
         "members": members,
         "inherited_members": members,
         "show_if_no_docstring": True,
-        "merge_init_into_class": value is neumann.Repository,  # users call no other __init__
+        "merge_init_into_class": name in CONSTRUCTED,
     }
 
 
+def rendered_members(cls: type) -> list[str]:
+    """Return the names of the members that the site shows for a class."""
+    # The methods of these classes are called by their framework, which documents them.
+    if cls.__module__.startswith("neumann.contrib."):
+        return []
+
+    # The subclasses of Store would repeat all its methods.
+    is_store = issubclass(cls, neumann.Store)
+    return [name for name in public_members(cls) if not is_store or name in vars(cls)]
+
+
+def public_defaults() -> dict[str, dict[str, str]]:
+    """Return the defaults of each rendered function as text, by the path of its definition and by name."""
+    values = [pydoc.locate(name) for names in python_topics().values() for name in names]
+    members = [
+        getattr(cls, name, None) for cls in filter(inspect.isclass, values) for name in rendered_members(cls)
+    ]
+    constructors = [pydoc.locate(name).__init__ for name in CONSTRUCTED]
+
+    defaults = {}
+    for function in filter(inspect.isfunction, (*values, *members, *constructors)):
+        defaults[f"{function.__module__}.{function.__qualname__}"] = {
+            name: repr(parameter.default)
+            for name, parameter in shown_signature(function).parameters.items()
+            if parameter.default is not parameter.empty
+        }
+    return defaults
+
+
+def check_signatures() -> None:
+    """Exit if the built site lacks a constructor's signature, or shows a constant's name as a default."""
+    pages = "".join(page.read_text() for page in BUILD.glob("site/reference/python/*/index.html"))
+    signatures = [
+        html.unescape(re.sub(r"<[^>]+>", "", block)) for block in _RENDERED_SIGNATURE.findall(pages)
+    ]
+
+    called = {signature.partition("(")[0].strip() for signature in signatures if "(" in signature}
+    if missing := [name for name in CONSTRUCTED if name.rpartition(".")[2] not in called]:
+        sys.exit(f"scripts/docs: the site has no signature for {', '.join(missing)}")
+    if constants := sorted(set(_CONSTANT_AS_DEFAULT.findall("\n".join(signatures)))):
+        sys.exit(f"scripts/docs: the site shows the name, and not the value, of {', '.join(constants)}")
+
+
 if __name__ == "__main__":
-    main()
+    if sys.argv[1:] == ["--check"]:
+        check_signatures()
+    else:
+        prepare()

@@ -42,6 +42,24 @@ def test_it_has_the_signature_of_every_method(cls) -> None:
     assert listed == [name for name in dir(cls) if not name.startswith("_") and callable(getattr(cls, name))]
 
 
+def test_it_shows_no_default_that_the_call_refuses() -> None:
+    """Bug: the page showed `where={}` and `prefix=''` for `delete_all`, which refuses both values."""
+    parameters = _reference.shown_signature(neumann.Store.delete_all).parameters
+
+    assert [repr(parameters[name].default) for name in ("where", "prefix")] == ["...", "..."]
+
+
+def test_it_lists_every_public_class_of_contrib() -> None:
+    sources = Path(inspect.getfile(neumann)).parent.glob("contrib/*.py")
+    defined = {
+        f"neumann.contrib.{path.stem}.{name}"
+        for path in sources
+        for name in re.findall(r"(?m)^class ([A-Z]\w+)", path.read_text())
+    }
+
+    assert set(_reference.python_topics()["Frameworks"]) == defined
+
+
 def test_it_lists_every_route_that_is_declared() -> None:
     """Count the routes in the sources, because the page would lack a handler class that is not served."""
     folder = Path(inspect.getfile(admin)).parent
