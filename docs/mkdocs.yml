@@ -30,7 +30,6 @@ nav:
           - guides/repositories.md
           - guides/encryption.md
           - guides/second-site.md
-          - guides/staging.md
           - guides/backups-in-python.md
           - guides/ransomware.md
           - guides/standard-tools.md

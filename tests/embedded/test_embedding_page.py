@@ -1,4 +1,4 @@
-"""The examples in docs/guides/embedding.md print what the page shows, with a directory in place of S3.
+"""The examples in docs/guides/embedding.md print what the page shows.
 
 The first program of embedded-cluster.md runs here too. test_cluster_life.py runs that page's other examples.
 """
@@ -29,34 +29,14 @@ def test_the_blocks_in_order(tmp_path):
     assert {block.language for block in page_blocks} >= {"python", "console"}
 
     for block in page_blocks:
-        text = block.text.replace("s3://backups/app", str(tmp_path / "backups"))
-        assert "s3:" not in text
         if block.language == "python":
-            assert_shown(must([*here, sys.executable, "-W", "error", "-c", text]), results_in_comments(text))
+            printed = must([*here, sys.executable, "-W", "error", "-c", block.text])
+            assert_shown(printed, results_in_comments(block.text))
         elif block.language == "console":
             is_running = block.section != "One process"  # That section uses the store of an ended script.
             with neumann.sync.open(tmp_path / "data", shared=True) if is_running else nullcontext():
-                for command, output in dialogue(text):
+                for command, output in dialogue(block.text):
                     assert_shown(must([*here, "bash", "-ec", f"{command} 2>&1"]), output)
-
-
-def test_a_clone_has_the_rows_and_leaves_production_alone(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    [program] = [block.text for block in blocks(PAGE) if "as_new_cluster" in block.text]
-    with neumann.sync.open("data", protect="backups", restore_if_missing=True) as production:
-        production.put("cities", "bern", "before")
-        production.wait_protected()
-
-        exec(program.replace("s3://backups/app", "backups"), {})
-        with neumann.sync.open("clone") as clone:
-            assert clone.get("cities", "bern").value == "before"
-            clone.put("cities", "staging", 1)
-        production.put("cities", "bern", "after")
-
-    with neumann.Repository("backups").open_at("latest") as latest:
-        assert latest.get("cities", "bern").value == "after"
-        assert latest.get("cities", "staging") is None
-    assert len(list(tmp_path.glob("backups/wal/*.history"))) == 1  # The clone has started no timeline here.
 
 
 @pytest.mark.release

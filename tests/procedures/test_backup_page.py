@@ -1,4 +1,4 @@
-"""Runs the commands of backup-and-restore.md, staging.md and second-site.md, on three nodes and a fourth.
+"""Runs the commands of backup-and-restore.md and second-site.md, on three nodes and a fourth.
 
 A `Site` simulates the page's machines. `site.section` runs the commands of one section, and collects output
 that differs from the page in `site.problems`.
@@ -16,7 +16,8 @@ from tests.support.site import Site
 pytestmark = pytest.mark.release("procedures")
 
 PAGE = DOCS / "guides/backup-and-restore.md"
-FURTHER_PAGES = DOCS / "guides/staging.md", DOCS / "guides/second-site.md"
+SECOND_SITE_PAGE = DOCS / "guides/second-site.md"
+EMBEDDED_SECTION = "Create a repository"  # tests/embedded/test_backup_guide.py runs it.
 
 
 def only_block(language):
@@ -37,9 +38,9 @@ def test_the_commands(tmp_path):
     site.new_cluster = Cluster(tmp_path, ["m1"])  # the staging machine
     sections = [
         (page, block.section)
-        for page in (PAGE, *FURTHER_PAGES)
+        for page in (PAGE, SECOND_SITE_PAGE)
         for block in blocks(page)
-        if block.language == "console"
+        if block.language == "console" and block.section != EMBEDDED_SECTION
     ]
     try:
         created(site.repository)

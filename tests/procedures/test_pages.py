@@ -13,9 +13,8 @@ pytestmark = pytest.mark.integration
 # Each page's executable languages, and the test that runs those blocks.
 EXECUTED = {
     "guides/applications.md": {"console", "python"},  # tests/embedded/test_applications_page.py
-    "guides/backup-and-restore.md": {"console", "toml"},  # test_backup_page.py
+    "guides/backup-and-restore.md": {"console", "python", "toml"},  # test_backup_{page,guide}.py
     "guides/second-site.md": {"console"},  # test_backup_page.py
-    "guides/staging.md": {"console"},  # test_backup_page.py
     "guides/embedding.md": {"console", "python"},  # tests/embedded/test_embedding_page.py
     "guides/embedded-cluster.md": {"python"},  # tests/embedded/test_{embedding_page,cluster_life}.py
     "guides/monitoring.md": {"console"},  # test_operations_pages.py
@@ -27,7 +26,7 @@ EXECUTED = {
     "guides/http.md": {"console", "haproxy", "js", "nginx"},  # test_http_page.py, test_balancers.py
     "guides/import-and-export.md": {"console", "python"},  # test_import_page.py, embedded/test_projects.py
     "guides/standard-tools.md": {"bash", "console", "toml"},  # test_standard_tools_page.py
-    "guides/repositories.md": {"console", "python", "sh", "toml"},  # test_repositories_page.py
+    "guides/repositories.md": {"console", "sh"},  # test_repositories_page.py
     "guides/encryption.md": {"console", "python", "toml"},  # test_repositories_page.py
     "guides/ransomware.md": {"console", "sh"},  # test_repositories_page.py
     "guides/undo.md": {"console", "python"},  # test_undo_page.py

@@ -36,6 +36,13 @@ def block_with(word):
     return text
 
 
+def from_backup_guide(section, language):
+    """Return a block of backup-and-restore.md that sets `protect`, with this page's S3 location."""
+    guide = blocks(DOCS / "guides/backup-and-restore.md")
+    [text] = [block.text for block in guide if (block.section, block.language) == (section, language)]
+    return text.replace("/mnt/backup", "s3://backups/neumann")
+
+
 @pytest.fixture
 def run_block(tmp_path, monkeypatch):
     """A function `run(word, replaced)` that runs the page's only block that contains `word`.
@@ -106,7 +113,9 @@ def set_up_s3(run_block, tmp_path, monkeypatch):
 def test_an_embedded_store_is_set_up_on_s3(run_block, tmp_path, monkeypatch):
     set_up_s3(run_block, tmp_path, monkeypatch)
 
-    run_block('protect="s3://backups/neumann") as db')
+    program = from_backup_guide("Create a repository", "python")
+    without_commands = "import sys\nsys.modules.update(click=None, aiohttp=None)\n"  # a base installation
+    must(["env", "-C", tmp_path, sys.executable, "-c", without_commands + program])
 
     run_block("get cities berlin")  # It must print the program's row.
 
@@ -116,7 +125,7 @@ def test_a_server_is_set_up_on_s3(run_block, tmp_path, monkeypatch):
     for key in ("LISTEN", "ADMIN_LISTEN"):  # These would override the node's own addresses.
         monkeypatch.delenv(f"NEUMANN_NODE__{key}")
     set_up_s3(run_block, tmp_path, monkeypatch)
-    [config] = [block.text for block in blocks(PAGE) if block.language == "toml"]
+    config = from_backup_guide("Protect servers", "toml")
 
     with Cluster(tmp_path, ["n1"], tomllib.loads(config)) as cluster:
         cluster.start("--bootstrap")
