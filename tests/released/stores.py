@@ -1,6 +1,8 @@
 """Helpers for the tests that open an unpacked store of an earlier release."""
 
-from tests.support.cluster import BIN, must
+import pytest
+
+from tests.support.cli import run_admin
 
 
 def rows(db, table):
@@ -9,4 +11,6 @@ def rows(db, table):
 
 def revert(file, *flags):
     """Revert the changes in `file` with neumann-admin, in the store ./data."""
-    must([BIN / "neumann-admin", "revert", "--input", file, *flags, "--confirm", "--data-dir", "data"])
+    words = ("revert", "--input", file, *flags, "--confirm", "--data-dir", "data")
+    reverted = run_admin(words, {}, pytest.MonkeyPatch())
+    assert reverted.code == 0, reverted

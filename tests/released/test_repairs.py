@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 import neumann.sync
-from tests.support.cluster import BIN, must
+from tests.released.stores import revert
+from tests.support.cluster import must
 
 KEY = neumann.key("ü ☃", 43)
 # The table `orders` at the restore point, and now.
@@ -60,5 +61,5 @@ def test_the_copy_with_backups_only_has_the_rows(stored):
 def test_the_file_of_changes_reverts_the_damage(stored, monkeypatch):
     monkeypatch.chdir(stored)  # revert saves its undo file in the working directory
     with neumann.sync.open("data", protect="repo") as db:
-        must([BIN / "neumann-admin", "revert", "--input", "changes.jsonl", "--confirm", "--data-dir", "data"])
+        revert("changes.jsonl")
         assert rows(db, "orders") == GOOD

@@ -14,9 +14,13 @@ import neumann.sync
 from neumann.errors import InUse
 from tests.released.data import fixed_addresses
 from tests.released.stores import rows
+from tests.support.cli import admin
 from tests.support.cluster import BIN, Cluster, must
 from tests.support.polling import wait_until
 from tests.support.ports import RESERVED_PORTS
+from tests.support.tiers import in_release
+
+__all__ = ["admin"]
 
 pytestmark = pytest.mark.integration
 
@@ -86,9 +90,11 @@ def has_current_voters(status):
     return is_voter == dict.fromkeys(MEMBERS, True)
 
 
-def check_repository(path, latest):
+def check_repository(admin, path, latest):
     """Assert that the repository has LIMITS, restores BEFORE and the rows `latest`, and verifies."""
-    limits = json.loads(must([BIN / "neumann-admin", "expire", "--repo", path, "--format", "json"]))["limits"]
+    planned = admin("expire", "--repo", path, "--format", "json")
+    assert planned.code == 0, planned
+    limits = planned.json["limits"]
     assert {key: limits[key]["value"] for key in LIMITS} == LIMITS
 
     repository = neumann.Repository(path)
@@ -100,11 +106,11 @@ def check_repository(path, latest):
 
 
 @pytest.mark.parametrize("name", ["repo", "offsite"])
-def test_a_repository_keeps_its_limits_and_restores(stored, name):
-    check_repository(stored / name, AFTER)
+def test_a_repository_keeps_its_limits_and_restores(admin, stored, name):
+    check_repository(admin, stored / name, AFTER)
 
 
-@pytest.mark.parametrize("node_id", MEMBERS)
+@pytest.mark.parametrize("node_id", [*in_release("upgrades", ["n1", "n2"]), "n4"])
 def test_a_node_without_a_leader_serves_stale_reads_up_to_its_last_commit(cluster, stored, node_id):
     start(cluster[node_id], MEMBERS, stored)
     wait_for_rows(cluster[node_id], AFTER)
@@ -112,7 +118,7 @@ def test_a_node_without_a_leader_serves_stale_reads_up_to_its_last_commit(cluste
 
 
 @pytest.mark.release("upgrades")
-def test_the_cluster_continues_with_the_new_member_and_without_the_old_one(cluster, stored, tmp_path):
+def test_the_cluster_continues_with_the_new_member_and_without_the_old_one(admin, cluster, stored, tmp_path):
     n1, n2, n3, n4 = cluster.members
     for member in (n2, n4):  # They are a quorum only if n4 votes.
         start(member, MEMBERS, stored)
@@ -139,4 +145,4 @@ def test_the_cluster_continues_with_the_new_member_and_without_the_old_one(clust
     assert [member.stop() for member in cluster.members] == [0] * 4
     for member in (n1, n2, n4):
         must([BIN / "neumann-admin", "verify-checksums", "--data-dir", member.data])
-    check_repository(stored / "repo", AFTER | {"later": 1})
+    check_repository(admin, stored / "repo", AFTER | {"later": 1})
