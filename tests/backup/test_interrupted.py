@@ -10,7 +10,7 @@ and archives a row, and takes a verified backup.
 
 import shutil
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -22,9 +22,9 @@ from neumann.backup.retention.policy import Keep
 from neumann.storage.snapshot.verify import verify_snapshot
 from tests.backup.conftest import problems_in
 from tests.backup.steps import Killed, before_step, kill
+from tests.support.bucket import LOCATION, serving
 from tests.support.histories import SECOND, T0
 from tests.support.months import Months, files_in
-from tests.support.remotes import BUCKET, Store
 
 pytestmark = pytest.mark.integration
 
@@ -42,6 +42,8 @@ def interrupt_at_each_step(run: Callable[[int], int], stride: int) -> None:
     number = 0
     while run(number) > number:
         number += stride
+
+    assert number > 0, "no step was interrupted"
 
 
 def test_expire_killed_before_any_step(tmp_path: Path) -> None:
@@ -98,11 +100,13 @@ def test_copy_killed_before_any_step(tmp_path: Path) -> None:
 
 
 @pytest.fixture
-def new_location(bucket: Store, monkeypatch: pytest.MonkeyPatch) -> Callable[[], str]:
+def new_location(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], str]]:
     """A function that returns a new, empty location in the local S3 server."""
-    for name, value in bucket.environ.items():
-        monkeypatch.setenv(name, value)
-    return lambda: f"s3://{BUCKET}/{uuid.uuid4()}"
+    (tmp_path / "bucket").mkdir()
+    with serving(tmp_path / "bucket") as bucket:
+        for name, value in bucket.environ.items():
+            monkeypatch.setenv(name, value)
+        yield lambda: f"{LOCATION}/{uuid.uuid4()}"
 
 
 @pytest.mark.parametrize("first", ["expire", "backup"])

@@ -12,6 +12,7 @@ import pytest
 
 from neumann.errors import Corrupt, NotFound, Unavailable
 from tests.deploy import DEPLOY
+from tests.support.cli import run_admin
 from tests.support.cluster import Cluster
 from tests.support.repositories import created
 
@@ -22,7 +23,7 @@ archive = SimpleNamespace(**runpy.run_path(str(DEPLOY / "ansible/module_utils/ne
 
 def admin_of(node):
     """Return a function that runs neumann-admin on this node, in the form that the checks expect."""
-    return lambda *arguments: CompletedProcess(arguments, *node.admin(*arguments))
+    return lambda *words: CompletedProcess(words, *run_admin(words, node.environ, pytest.MonkeyPatch()))
 
 
 def test_a_missing_mount_fails_the_check_but_a_corrupt_backup_does_not(tmp_path):

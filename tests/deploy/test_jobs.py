@@ -50,6 +50,7 @@ def test_the_drill_fails_until_the_repair(tmp_path):
     assert run_job(script, replaced).code == 0
 
 
+@pytest.mark.release("procedures")
 @pytest.mark.parametrize("job", ["periodic", "kubernetes"])
 def test_an_off_site_job_keeps_failing_and_still_expires(tmp_path, job):
     """Bug: the job passed in its second run, which Kubernetes starts immediately after the first."""

@@ -81,6 +81,7 @@ def queries_of_panels(*titles):
     return queries
 
 
+@pytest.mark.release("procedures")
 def test_the_dashboard_and_the_status_after_the_leader_has_died(tmp_path):
     """The dashboard and `status` describe the remaining nodes correctly.
 

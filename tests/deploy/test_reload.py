@@ -13,7 +13,7 @@ from tests.support import programs
 from tests.support.cluster import BIN, Cluster, run
 from tests.support.polling import wait_until
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release("procedures")
 
 OLD_TOKEN = "leaked-0123456789"
 NEW_TOKEN = "fresh-01234567890"
