@@ -8,11 +8,13 @@
 """
 
 import contextlib
+from collections.abc import Sequence
 
 from neumann.backup.archive.catalog import Catalog, log_end
 from neumann.backup.archive.writes import EntrySpan, Writes, writes_in
 from neumann.backup.data_directory import adopt
 from neumann.backup.data_directory.adopt import read_identity
+from neumann.backup.data_directory.damage import Damage, remedy_for_damage
 from neumann.env import Disk
 from neumann.env.files import read_file
 from neumann.errors import Corrupt, NeumannError
@@ -26,6 +28,8 @@ from neumann.node.discovery.states import Data, DiskState, GivenUp
 from neumann.storage.store.manifests import load_newest
 from neumann.storage.wal import TwoSlotFile
 from neumann.storage.wal.segment_file import configurations_of
+
+START_THE_NODE = "start or restart the node: it recovers, or prints the command that it needs"
 
 
 def look(disk: Disk, paths: Paths, node_id: str = "", address: str = "") -> DiskState:
@@ -60,6 +64,17 @@ def look(disk: Disk, paths: Paths, node_id: str = "", address: str = "") -> Disk
     end = point.term, point.index
     state = DiskState(journal, foreign, history=history, data=data, end=end, data_dir=paths.root)
     return state._replace(is_data_of_cluster=len(manifest.configuration.members) > 1)
+
+
+def remedy_from_files(disk: Disk, paths: Paths, damage: Damage, node_options: Sequence[str] = ()) -> str:
+    """Return the remedy for this kind of store. If its files do not tell which, its start chooses."""
+    with contextlib.suppress(NeumannError, OSError):
+        on_disk = look(disk, paths)
+        has_peers = bool(on_disk.other_voters)
+        lacks_manifest = on_disk.has_member_state and not (has_peers or on_disk.sole_voter)
+        if not (on_disk.unreadable or lacks_manifest):
+            return remedy_for_damage(damage, paths.root, has_peers=has_peers, node_options=node_options)
+    return START_THE_NODE
 
 
 def _read_member(disk: Disk, paths: Paths, node_id: str, address: str) -> DiskState:

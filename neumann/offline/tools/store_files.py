@@ -15,6 +15,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from neumann.backup.data_directory.adopt import has_member_state, stored_node_id
+from neumann.backup.data_directory.damage import Damage
 from neumann.config import StoreConfig
 from neumann.env.files import read_file
 from neumann.env.interfaces import Disk
@@ -28,6 +29,7 @@ from neumann.format.frame import Frame, Kind
 from neumann.format.manifest import Manifest
 from neumann.format.names import Paths
 from neumann.format.times import time_text
+from neumann.node.discovery.local_disk import remedy_from_files
 from neumann.storage.machine.apply import Rows, apply_data
 from neumann.storage.machine.state import MachineState, apply_special
 from neumann.storage.snapshot.publish import table_path
@@ -101,6 +103,8 @@ def read_store_files(disk: Disk, root: str) -> StoreFiles | OnlySnapshot:
         except (Corrupt, FileNotFoundError) as error:
             # A file that a running node has deleted looks like corruption.
             if _file_names(disk, paths) == names_before:
+                if isinstance(error, Corrupt) and not error.remedy:
+                    error.remedy = _remedy(disk, paths, error)
                 raise
             problem = error.message if isinstance(error, Corrupt) else str(error)
 
@@ -108,6 +112,13 @@ def read_store_files(disk: Disk, root: str) -> StoreFiles | OnlySnapshot:
         f"the files in {root} changed during each of {_ATTEMPTS} reads, the last of which found: {problem}",
         remedy="try again; or open the store with shared=True, so that its node serves this command",
     )
+
+
+def _remedy(disk: Disk, paths: Paths, error: Corrupt) -> str:
+    is_of_store = str(error.detail.get("path")).startswith(f"{paths.store}/")
+    damage = Damage.TABLE if is_of_store else Damage.SEGMENT
+    remedy = remedy_from_files(disk, paths, damage)
+    return f"to only read older rows, pass --snapshot with a directory in {paths.snapshots}; {remedy}"
 
 
 def _file_names(disk: Disk, paths: Paths) -> set[str]:
@@ -125,11 +136,10 @@ def _read_once(disk: Disk, paths: Paths) -> StoreFiles | OnlySnapshot:
     needs_cluster = OnlySnapshot("only its cluster knows which later writes were acknowledged")
     try:
         store = _apply_log(disk, paths, manifest)
-    except Corrupt as error:
+    except Corrupt:
         if len(manifest.configuration.voters) > 1:
             return needs_cluster
-        remedy = f"restore the store, or read older rows with --snapshot and a directory in {paths.snapshots}"
-        raise Corrupt(error.message, remedy=remedy, detail=error.detail) from error
+        raise
 
     # The log can change the membership, so the voters at its end decide.
     is_sole_voter = store.manifest.configuration.voters == (stored_node_id(disk, paths.root),)

@@ -16,17 +16,18 @@ import pytest
 import neumann.sync
 from neumann.backup.archive.catalog import log_end
 from neumann.env.disk import RealDisk
-from neumann.errors import NeumannError
+from neumann.errors import Corrupt, NeumannError
 from neumann.format.names import Paths
 from tests.support.cli import Admin, admin
 from tests.support.cluster import Cluster, Member, copy
-from tests.support.printed_commands import split_by_bash
+from tests.support.printed_commands import last_message, split_by_bash
 from tests.support.repositories import created
 
 __all__ = ["admin"]
 pytestmark = pytest.mark.integration
 
 KEYS = ["backed up", "in a snapshot", "only in the log"]
+SECTIONS = {"store": {"disk_free_bytes_min": "1 MiB"}}
 Fault = Callable[[Path], None]
 
 
@@ -118,6 +119,9 @@ class LoneStore:
     def newest_segment(self) -> Path:
         return max(self.data.glob("raft/wal/*.wal"))
 
+    def newest_table(self) -> Path:
+        return max(self.data.glob("store/*.table"), key=lambda path: path.stat().st_mtime_ns)
+
     def read(self) -> list[str] | NeumannError:
         """Return the keys, or the error of `open` or of the read."""
         keys = None
@@ -187,11 +191,66 @@ def test_a_store_without_its_snapshots_is_restored_with_its_own_log(backed_up):
 
 def test_a_plain_store_without_its_newest_table_file_is_rebuilt(plain):
     """Bug: the error named no command, although an older snapshot and the log had every row."""
-    newest = max(plain.data.glob("store/*.table"), key=lambda path: path.stat().st_mtime_ns)
-    for link in plain.data.rglob(newest.name):
+    for link in plain.data.rglob(plain.newest_table().name):
         remove(link)
 
     assert plain.follow_the_store() == KEYS
+
+
+def test_the_status_and_a_failed_read_agree_on_a_corrupt_table(plain):
+    """Bug: the status of a store without peers advised starting another node."""
+    flip_a_bit(plain.newest_table())
+
+    with plain.open() as db:
+        with pytest.raises(Corrupt) as failure:
+            list(db.scan("t"))
+        advice = db.status().remedy
+    assert commands_in(advice) == commands_in(failure.value.remedy)
+
+    plain.paste(advice)
+    assert plain.read() == KEYS
+
+
+def test_a_command_that_reads_the_files_agrees_with_the_check(plain, admin):
+    """Bug: its error named no command."""
+    garble(plain.newest_table())
+
+    export = admin("export", "t", "--data-dir", plain.data)
+    assert export.code == Corrupt.exit_code
+    assert commands_in(export.err) == commands_in(plain.check())
+
+    plain.paste(export.err)
+    assert plain.read() == KEYS
+
+
+def test_a_log_without_other_files_is_restored_with_the_backups(backed_up):
+    for path in [backed_up.data / "store", *backed_up.data.glob("raft/*")]:
+        if path.name != "wal":
+            remove(path)
+
+    assert backed_up.follow_the_store() == KEYS
+
+
+@pytest.mark.release
+def test_a_server_without_peers_and_snapshots_exits_with_advice_that_works(tmp_path):
+    repo = created(tmp_path / "repo")
+    with Cluster(tmp_path, ["n1"], SECTIONS | {"backup": {"repo": str(repo)}}) as cluster:
+        member = cluster["n1"]
+        cluster.start("--bootstrap")
+        cluster.wait_voters(1)
+        member.must_request("PUT", "/kv/t/backed-up", 1)
+        member.must_admin("backup")
+        member.must_request("PUT", "/kv/t/only-in-the-log", 1)
+        member.stop()
+        for path in [*member.data.glob("store/*"), member.data / "raft/snapshots"]:
+            remove(path)
+
+        member.start()
+        assert member.process.wait(60) == Corrupt.exit_code
+        member.process = None
+
+        paste_on(member, last_message(member.log))
+        start_and_follow(member, ["backed-up", "only-in-the-log"])
 
 
 def test_writes_are_given_up_only_for_a_snapshot_that_the_operator_names(plain):
@@ -247,8 +306,6 @@ def test_each_file_of_a_store_without_peers(tmp_path, admin, option, fault):
 
 
 # --- a member of a cluster -----------------------------------------------------------------------
-
-SECTIONS = {"store": {"disk_free_bytes_min": "1 MiB"}}
 
 
 def test_a_directory_without_its_snapshots_reports_the_end_of_its_log(plain):

@@ -71,6 +71,11 @@ async def test_a_stalled_flush_and_unrepaired_corruption_of_a_follower(tmp_path,
         assert (await run_scrub(follower))["unrepaired"]
         await until_verdict(running, "DEGRADED", "corruption", str(table_files(tmp_path, follower_id)[0]))
 
+        # The leader shows the follower's remedy, whose `rejoin` must not be taken for its own.
+        problems = status_verdict.verdict(leader_of(running).replica, None).problems
+        [problem] = [one for one in problems if follower_id in one.cause]
+        assert problem.remedy.startswith(follower_id)
+
         # Flipping the bits back repairs it.
         for path in paths:
             flip(path, 100)
