@@ -51,3 +51,4 @@ def test_jobs_that_are_due_during_the_exit_stay_due(tmp_path):
         due_years = {job.id: job.next_run_time.year for job in job_store.get_all_jobs()}
     assert due_years == {"once": 2020, "daily": 2020}
     assert done.stdout == "next wakeup: None\n"
+    assert done.stderr.count("the main thread has ended") == 1
