@@ -13,6 +13,7 @@ from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, RefusedByState
 from neumann.format.checksum import crc32c
 from neumann.format.table import decode_content
+from tests.support.cli import Admin, run_admin
 from tests.support.cluster import BIN, CommandResult, run
 
 pytestmark = pytest.mark.integration
@@ -20,7 +21,7 @@ pytestmark = pytest.mark.integration
 HOLE_BYTES = 3 * 1024**3
 
 
-def admin(*words: str | Path) -> CommandResult:
+def admin_in_200_mb(*words: str | Path) -> CommandResult:
     """Run `neumann-admin` in a new process, with at most 200 MB of memory for data."""
     return run(["bash", "-c", 'ulimit -d 200000; exec "$@"', "-", BIN / "neumann-admin", *words])
 
@@ -29,9 +30,8 @@ def admin(*words: str | Path) -> CommandResult:
 def state(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The data directory of a stopped node."""
     directory = tmp_path_factory.mktemp("state") / "data"
-    initialized = admin(
-        "init-cluster", "--bootstrap", "--allow-empty", "--data-dir", directory, "--node-id", "n1", "--yes"
-    )
+    words = "init-cluster", "--bootstrap", "--allow-empty", "--node-id", "n1", "--yes"
+    initialized = run_admin((*words, "--data-dir", directory), {}, pytest.MonkeyPatch())
     assert initialized.code == 0, initialized.err
     return directory
 
@@ -50,7 +50,7 @@ def replace_with_link(path: Path, outside: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["aside", "raft/wal"])
-def test_no_command_changes_what_a_link_leads_to(data: Path, tmp_path: Path, name: str) -> None:
+def test_no_command_changes_what_a_link_leads_to(admin: Admin, data: Path, tmp_path: Path, name: str) -> None:
     outside = tmp_path / "outside"
     (data / "aside/old/raft").mkdir(parents=True)
     replace_with_link(data / name, outside)
@@ -81,7 +81,7 @@ def test_a_lock_that_is_a_link_is_not_overwritten(data: Path, tmp_path: Path) ->
     assert precious.read_text() == "precious"
 
 
-def test_a_data_directory_behind_a_link_is_like_any_other(data: Path, tmp_path: Path) -> None:
+def test_a_data_directory_behind_a_link_is_like_any_other(admin: Admin, data: Path, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(data)
     assert (data / "raft/snapshots/latest").is_symlink()
 
@@ -92,7 +92,7 @@ def test_a_data_directory_behind_a_link_is_like_any_other(data: Path, tmp_path: 
     assert len(list((data / "aside").iterdir())) == 1
 
 
-def test_a_source_with_links(data: Path, tmp_path: Path) -> None:
+def test_a_source_with_links(admin: Admin, data: Path, tmp_path: Path) -> None:
     snapshots = data / "raft/snapshots"
     assert admin("verify-checksums", "--snapshot", snapshots / "latest").code == 0
     assert admin("snapshot-list", "--dir", snapshots).code == 0
@@ -117,7 +117,7 @@ def test_a_sparse_file_takes_no_memory(data: Path) -> None:
         with path.open("wb") as file:
             file.truncate(HOLE_BYTES)
 
-        verified = admin("verify-checksums", "--data-dir", data)
+        verified = admin_in_200_mb("verify-checksums", "--data-dir", data)
         assert verified.code == Corrupt.exit_code, verified
         assert path.name in verified.out + verified.err
         assert "too many for what it is" in verified.out + verified.err

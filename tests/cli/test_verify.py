@@ -511,8 +511,8 @@ def test_corruption_below_a_running_node(admin: Admin, tmp_path: Path) -> None:
     server = Server(tmp_path)
     server.start("--bootstrap")
     try:
-        for number in range(100):
-            assert admin("put", "t", f"k{number}", number, "--admin", server.admin_url).code == 0
+        puts = [{"put": {"table": "t", "key": f"k{number}", "value": number}} for number in range(100)]
+        server.must_request("POST", "/kv", {"ops": puts})
         assert admin("snapshot", "--admin", server.admin_url).code == 0
 
         # Corrupt a table file.

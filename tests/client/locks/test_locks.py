@@ -20,18 +20,26 @@ from neumann.errors import BadInput, LockLost, LockTimeout, OutcomeUnknown, TooL
 from neumann.format import command
 from neumann.node.reads import lock_line
 from tests.client.intercepting import notice_lock_waiter
-from tests.support.cluster import Cluster
+from tests.support.cluster import ONE_LEADER, Cluster
 from tests.support.nodes import config_of, one_node
 from tests.support.polling import until
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
+@pytest.fixture
+def cluster(tmp_path):
     """A cluster of three server processes."""
-    with Cluster(tmp_path_factory.mktemp("cluster")) as running:
+    with Cluster(tmp_path) as running:
         running.start("--bootstrap")
         running.wait_voters(3)
         yield running
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    """The address of a single server process."""
+    with Cluster(tmp_path_factory.mktemp("server"), ["n1"], ONE_LEADER) as running:
+        running.start("--bootstrap")
+        yield running.contact
 
 
 @pytest.fixture
@@ -111,7 +119,7 @@ async def test_an_embedded_store_releases_ahead_of_its_own_writes(tmp_path):
         assert release.revision < max(await writes)
 
 
-@pytest.mark.integration
+@pytest.mark.release("procedures")
 async def test_a_holder_outlives_a_frozen_leader_that_was_its_only_address(cluster):
     leader = cluster.leader()
     async with neumann.connect(leader.address, **cluster.access) as db:
@@ -154,8 +162,8 @@ else:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", ["sync", "async"])
-def test_a_forked_child_leaves_the_lock_to_its_parent(cluster, kind):
-    subprocess.run([sys.executable, "-c", FORK_INSIDE_A_LOCK, cluster.contact, kind], check=True, timeout=60)
+def test_a_forked_child_leaves_the_lock_to_its_parent(address, kind):
+    subprocess.run([sys.executable, "-c", FORK_INSIDE_A_LOCK, address, kind], check=True, timeout=60)
 
 
 def test_the_sync_store_keeps_the_same_rules(tmp_path):
