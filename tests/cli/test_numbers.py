@@ -28,6 +28,7 @@ def bytes_of(directory: Path, pattern: str) -> int:
     return sum(path.stat().st_size for path in directory.glob(pattern))
 
 
+@pytest.mark.release("procedures")
 def test_sizes_match_the_disk_and_the_snapshot_survives_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -43,8 +44,7 @@ def test_sizes_match_the_disk_and_the_snapshot_survives_a_restart(
         wal = server.data / "raft/wal"
         store = server.data / "store"
 
-        # Check the numbers before and after a restart.
-        for _ in range(2):
+        def check_the_numbers() -> None:
             assert metric(server, "store_bytes") == bytes_of(store, "*.table")
             assert bytes_of(store, "*.table") < VALUE_BYTES
 
@@ -55,12 +55,15 @@ def test_sizes_match_the_disk_and_the_snapshot_survives_a_restart(
             stats = run_admin(("stats", "--format", "json"), environ, monkeypatch).json
             assert stats["store_bytes"] == bytes_of(store, "*.table")
             assert stats["wal_bytes"] == bytes_of(wal, "*.wal")
-
-            snapshot_time_before = metric(server, "snapshot_last_success_timestamp_seconds")
             assert metric(server, "snapshot_last_index") == snapshot["index"]
-            server.stop()
-            server.start()
 
+        check_the_numbers()
+        snapshot_time_before = metric(server, "snapshot_last_success_timestamp_seconds")
+
+        server.stop()
+        server.start()
+
+        check_the_numbers()
         snapshot_time_after = metric(server, "snapshot_last_success_timestamp_seconds")
         assert abs(snapshot_time_after - snapshot_time_before) < 60
 
