@@ -78,6 +78,7 @@ def restore_first_member(cluster: servers.Cluster) -> str:
     return aside.id
 
 
+@pytest.mark.costly("data loss")
 def test_without_a_configuration_it_is_refused_beside_serving_members(admin: Admin, tmp_path: Path) -> None:
     """Bug: it asked no member, and began a timeline beside the serving majority."""
     with servers.Cluster(tmp_path, is_closed=False) as cluster:

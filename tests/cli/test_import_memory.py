@@ -38,6 +38,7 @@ def test_an_enormous_json_line_is_refused_in_bounded_memory(tmp_path):
     assert ended.json["written"] == 2
 
 
+@pytest.mark.release
 def test_an_enormous_csv_line_refuses_the_file_in_bounded_memory(tmp_path):
     ended = dry_run_in_300_mb(with_an_enormous_line(tmp_path / "rows", "key,n", "b,1"))
 

@@ -17,6 +17,8 @@ from neumann.errors import ConfigError, OutcomeUnknown, Unauthorized
 from tests.support.cli import Admin, Server
 from tests.support.polling import wait_until
 
+pytestmark = pytest.mark.integration
+
 
 @pytest.fixture
 def online(online: Admin, server: Server) -> Iterator[Admin]:
@@ -185,7 +187,6 @@ def test_a_signal_does_the_same(online: Admin, server: Server) -> None:
     assert online("put", "t", "k", "3").code == 0
 
 
-@pytest.mark.integration
 def test_a_signal_while_it_starts_is_remembered(
     tmp_path: Path, program_dir: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -221,7 +222,6 @@ server.main()
         assert starting.stop() == 0
 
 
-@pytest.mark.integration
 def test_the_default_file_must_stay_readable(admin: Admin, tmp_path: Path, program_dir: Path) -> None:
     """Bug: without the file, a reload applied the defaults, which have no tokens and no `protect`."""
     node = Server(tmp_path / "server")

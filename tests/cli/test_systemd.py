@@ -38,6 +38,7 @@ def stream_id(file):
     return f"{stat.st_dev}:{stat.st_ino}"
 
 
+@pytest.mark.release("procedures")
 def test_systemd_learns_whether_a_node_serves(tmp_path, notifications):
     """Bug: `systemctl start` succeeded for a node that refused to run, and a node without a quorum looked
     like any other in `systemctl status`."""

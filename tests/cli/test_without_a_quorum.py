@@ -24,6 +24,7 @@ def restart_alone(cluster, survivor):
     return {line.split()[0] for line in survivor.request("GET", "/metrics").body.splitlines()}
 
 
+@pytest.mark.costly("data loss")
 def test_a_survivor_guards_the_repository_and_reports_no_lag_of_zero(tmp_path, monkeypatch):
     repo = tmp_path / "repo"
     (repo / "wal").mkdir(parents=True)
@@ -63,6 +64,7 @@ def test_a_survivor_guards_the_repository_and_reports_no_lag_of_zero(tmp_path, m
     assert neumann.Repository(repo).verify("quick").known_losses
 
 
+@pytest.mark.release("procedures")
 def test_a_node_that_does_not_archive_keeps_the_gauge_whose_absence_is_an_alert(tmp_path):
     with Cluster(tmp_path) as cluster:
         cluster.start("--bootstrap")
@@ -70,6 +72,7 @@ def test_a_node_that_does_not_archive_keeps_the_gauge_whose_absence_is_an_alert(
         assert "neumann_archive_lag_seconds" in restart_alone(cluster, cluster.leader())
 
 
+@pytest.mark.release("procedures")
 def test_status_prints_one_recovery_step_to_a_line(tmp_path, admin):
     repo = tmp_path / "a; b"  # A split of the remedy's text would cut this name.
     with Cluster(tmp_path, sections={"backup": {"repo": str(repo)}}) as cluster:

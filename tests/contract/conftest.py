@@ -14,6 +14,7 @@ import neumann
 import neumann.sync
 from tests.contract.driver import Driver
 from tests.support.cluster import ONE_LEADER, Cluster
+from tests.support.tiers import in_integration
 
 
 class Variant(NamedTuple):
@@ -21,7 +22,14 @@ class Variant(NamedTuple):
     api: str
 
 
-VARIANTS = [Variant(kind, api) for kind in ("in-process", "shared", "remote") for api in ("sync", "async")]
+# The default tier has each kind of store, and each API twice.
+VARIANTS = [
+    Variant("in-process", "sync"),
+    Variant("in-process", "async"),
+    Variant("shared", "sync"),
+    *in_integration([Variant("shared", "async"), Variant("remote", "sync")]),
+    Variant("remote", "async"),
+]
 
 
 @pytest.fixture(scope="package", params=VARIANTS, ids="-".join)

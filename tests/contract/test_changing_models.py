@@ -87,6 +87,7 @@ def test_a_table_can_be_opened_after_its_rows_were_read(db, name, read_method):
     assert db.get(name, "a").value == USER_WITH_PLAN | {"name": "Ann"}
 
 
+@pytest.mark.integration
 def test_a_long_scan_keeps_the_fields_or_refuses_the_put(db, name):
     """Past 8 MiB of scanned rows, a transaction remembers only rows with fields that an open model lacks."""
 

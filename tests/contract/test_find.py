@@ -68,6 +68,7 @@ def test_find_refuses_what_it_cannot_compare(db, name):
             list(db.find(name, **arguments))
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("reverse", [False, True])
 def test_one_call_returns_a_row_once_although_the_loop_moves_it_ahead(db, name, reverse):
     db.batch([Put(name, f"{n:04}", {"price": n}) for n in range(MORE_THAN_A_PAGE)])

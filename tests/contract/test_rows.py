@@ -75,6 +75,7 @@ def test_what_is_above_the_limit_is_refused_at_once(db, variant, mib):
     assert db.get("large", "a") is None
 
 
+@pytest.mark.integration
 @covers("Store.scan")
 def test_a_scan_is_an_iterator_over_many_pages(db):
     for first in range(0, 2500, 500):

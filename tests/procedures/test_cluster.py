@@ -29,6 +29,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         yield running
 
 
+@pytest.mark.costly("the default tier's real cluster")
 def test_any_node_takes_a_write_and_every_node_reads_it(cluster: Cluster) -> None:
     for writer in cluster.members:
         response = writer.request("PUT", f"/kv/cities/{writer.id}", {"name": writer.id})
@@ -69,7 +70,7 @@ def test_killed_leader_loses_no_acknowledged_write_and_disks_end_equal(cluster: 
     compare_disks(cluster)
 
 
-@pytest.mark.integration
+@pytest.mark.release("procedures")
 def test_three_voters_of_which_two_are_down_are_waited_for(cluster: Cluster) -> None:
     """Bug: `--wait --for voters=3` counted the configured voters, and exited with 0 beside `DOWN`."""
     survivor, *others = cluster.members

@@ -105,6 +105,7 @@ def test_a_node_recovers_from_a_corrupt_newest_manifest(sole_voter: Member, *, p
     assert starts_with_all_rows(sole_voter)
 
 
+@pytest.mark.release("procedures")
 def test_verify_checksums_advises_the_repair_of_a_table_file_and_a_sealed_segment(tmp_path: Path) -> None:
     """Bug: it prescribed `rejoin`, which replaces the node's whole state, for files that the node repairs."""
     # With TLS and tokens, the printed command must also name the node's credentials.
@@ -139,6 +140,7 @@ def test_verify_checksums_advises_no_admin_port_for_an_embedded_store(tmp_path: 
     assert f"--data-dir {tmp_path}" in remedy
 
 
+@pytest.mark.release("procedures")
 def test_a_sole_voter_with_a_corrupt_vote_prints_a_working_remedy(sole_voter: Member) -> None:
     for offset in VOTE_OFFSETS:
         flip(sole_voter.data / "raft/vote", offset)
@@ -150,6 +152,7 @@ def test_a_sole_voter_with_a_corrupt_vote_prints_a_working_remedy(sole_voter: Me
     assert starts_with_all_rows(sole_voter)
 
 
+@pytest.mark.release("procedures")
 def test_a_voter_with_a_corrupt_vote_rejoins_automatically(one_of_three: Member) -> None:
     for offset in VOTE_OFFSETS:
         flip(one_of_three.data / "raft/vote", offset)
@@ -157,6 +160,7 @@ def test_a_voter_with_a_corrupt_vote_rejoins_automatically(one_of_three: Member)
     assert starts_with_all_rows(one_of_three)
 
 
+@pytest.mark.release("procedures")
 def test_a_sole_voter_with_a_corrupt_identity_prints_a_working_remedy(sole_voter: Member) -> None:
     """Bug: the refusal named no remedy."""
     flip(sole_voter.data / "raft/identity", 20)
@@ -168,12 +172,14 @@ def test_a_sole_voter_with_a_corrupt_identity_prints_a_working_remedy(sole_voter
     assert starts_with_all_rows(sole_voter)
 
 
+@pytest.mark.release("procedures")
 def test_a_voter_with_a_corrupt_identity_rejoins_automatically(one_of_three: Member) -> None:
     """Bug: the start was refused. The remedy was to rejoin, which is refused while there is no leader."""
     flip(one_of_three.data / "raft/identity", 20)
     assert starts_with_all_rows(one_of_three)
 
 
+@pytest.mark.release("procedures")
 def test_a_voter_without_an_intact_manifest_asks_for_a_rejoin(one_of_three: Member) -> None:
     for path in [
         *one_of_three.data.glob("store/*.manifest"),

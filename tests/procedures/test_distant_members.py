@@ -10,7 +10,7 @@ import pytest
 from tests.support.cluster import ONE_LEADER, Cluster
 from tests.support.distant import Links
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release("procedures")
 
 _VALUE_BYTES = 900_000
 _TRANSFER_S = 2.3 * ONE_LEADER["raft"]["election_timeout_ms"] / 1000

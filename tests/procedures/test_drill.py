@@ -59,6 +59,7 @@ def run_drill(directory: Path, *words: str, **environ: str) -> subprocess.Comple
     )
 
 
+@pytest.mark.costly("the drill")
 @pytest.mark.timeout(600)
 def test_every_procedure_brings_everything_back(tmp_path: Path) -> None:
     table = tmp_path / "table.json"
@@ -103,6 +104,7 @@ def test_the_drill_imports_no_test_dependency() -> None:
     assert not {"pytest", "hypothesis", "botocore", "apsw", "yaml"} & set(imported)
 
 
+@pytest.mark.costly("the drill")
 @pytest.mark.timeout(180)
 def test_an_archive_command_that_drops_files_is_found_out(tmp_path: Path, program_dir: Path) -> None:
     """consul#4738: every backup reported success, but none could be restored. A drill restores them."""

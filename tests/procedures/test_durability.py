@@ -82,6 +82,7 @@ def _is_synced_everywhere(status: dict[str, Any]) -> bool:
     return bool(members) and all(member["lag_entries"] == 0 for member in members)
 
 
+@pytest.mark.costly("data loss: it sees the real syncs before a reply")
 def test_two_nodes_sync_the_log_before_the_reply(tmp_path: Path) -> None:
     programs.require("strace")
     with Cluster(tmp_path) as cluster:

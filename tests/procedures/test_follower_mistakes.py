@@ -74,7 +74,7 @@ MISTAKES = {
     "no ssh key": Mistake({"protect": "{ssh}"}, wrapper=NO_SSH_KEY, named=""),
 }
 QUICK = ("shorter retention",)
-"""The other mistakes run only in the release tier."""
+"""These mistakes run in the part `procedures` of the release tier, and the others in the part `long`."""
 
 EXIT_FAILED = 1
 EXIT_NOT_FOUND = 10
@@ -132,7 +132,11 @@ class Site(Cluster):
 
 
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.release) for name in MISTAKES]
+    "name",
+    [
+        pytest.param(name, marks=pytest.mark.release("procedures" if name in QUICK else "long"))
+        for name in MISTAKES
+    ],
 )
 def test_a_mistake_is_named_before_a_failover(name, tmp_path, request, monkeypatch):
     mistake = MISTAKES[name]

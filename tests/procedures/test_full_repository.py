@@ -18,7 +18,7 @@ from tests.support.polling import wait_until
 from tests.support.repositories import created
 from tests.support.site import Site
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release("procedures")
 
 
 @pytest.fixture

@@ -15,6 +15,7 @@ from tests.support.cluster import Cluster
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.release("procedures")
 def test_rqlite_2050_1088_a_follower_is_asked_for_a_backup(cluster: Cluster, archive: Path) -> None:
     """In rqlite, a follower returned an invalid backup as a success. Here it acts as the leader would."""
     followers = [member for member in cluster.members if member is not cluster.leader()]

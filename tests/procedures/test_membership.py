@@ -15,7 +15,7 @@ import pytest
 from tests.support.cluster import Cluster, Member
 from tests.support.polling import wait_until
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.release("procedures"), pytest.mark.timeout(300)]
 
 ROWS = 30
 INITIAL_ROWS = {f"k{number:02}": number for number in range(ROWS)}

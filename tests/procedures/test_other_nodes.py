@@ -134,6 +134,7 @@ def test_a_sibling_that_was_restored_elsewhere(cluster: Cluster, archive: Path, 
     sibling.kill()
 
 
+@pytest.mark.release("procedures")
 def test_a_copy_of_a_members_disk(cluster: Cluster, archive: Path, tmp_path: Path) -> None:
     """Bug: a copied disk at another address had the member's identity and vote.
 

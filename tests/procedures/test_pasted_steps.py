@@ -109,6 +109,7 @@ def paste(tmp_path):
 # --- a node that continues its cluster -----------------------------------------------------------
 
 
+@pytest.mark.costly("data loss")
 @pytest.mark.parametrize(
     "kind",
     [
@@ -164,6 +165,7 @@ def test_init_cluster_at_a_new_site_ends_restorable(
         assert "backup" not in steps_of(*init, "--new-timeline")
 
 
+@pytest.mark.costly("data loss")
 @pytest.mark.parametrize("command", ["init-cluster", pytest.param("restore", marks=IN_RELEASE)])
 def test_a_recovery_with_unarchived_log_ends_restorable(site, steps_of, paste, command):
     """Bug: the status was SAFE, but the archive had a gap before the new timeline, and no later base."""

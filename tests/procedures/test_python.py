@@ -76,6 +76,7 @@ async def test_a_watcher_and_a_reader_leave_a_leader_that_is_silent(cluster):
     cluster.wait_serving()
 
 
+@pytest.mark.costly("the README's examples")
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     "page", [*in_release("procedures", GUIDES), ROOT / "README.md"], ids=lambda page: page.name
@@ -159,6 +160,7 @@ async def test_a_client_follows_the_leader(cluster: Cluster) -> None:
     cluster.wait_serving()
 
 
+@pytest.mark.release("procedures")
 async def test_every_acknowledged_increment_counts_once(cluster: Cluster) -> None:
     """Bug 32 of other stores: the leader dies between commit and reply, and the client tries again.
 

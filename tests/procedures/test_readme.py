@@ -41,6 +41,7 @@ def commands() -> list[str]:
     return [line for line in lines if line]
 
 
+@pytest.mark.costly("the README's examples")
 def test_the_first_example_gets_its_row_back(tmp_path: Path) -> None:
     """The example also works in a second run, which finds the directories of the first."""
     program = next(readme.blocks("python")).text
@@ -50,6 +51,7 @@ def test_the_first_example_gets_its_row_back(tmp_path: Path) -> None:
         assert "wait:" not in ended.err  # Bug: a warning asked for another repository
 
 
+@pytest.mark.costly("the README's examples")
 def test_the_undo_keeps_the_good_write(tmp_path: Path) -> None:
     """The example runs in the directory where the first example has run, as it does for a reader."""
     for section in ("# neumann", "Undo a mistake"):
@@ -82,6 +84,7 @@ def test_the_script_executes_the_section(section: str) -> None:
 
 
 @pytest.mark.integration
+@pytest.mark.costly("the README's examples")
 @pytest.mark.timeout(300)
 def test_the_runbook_restores_both_rows_and_leaves_the_shell_as_it_was(tmp_path: Path) -> None:
     """The block runs in its own namespaces, so the printed ports are free, and no node outlives the test."""
@@ -113,6 +116,7 @@ def test_the_runbook_restores_both_rows_and_leaves_the_shell_as_it_was(tmp_path:
 
 
 @pytest.mark.integration
+@pytest.mark.costly("the README's examples")
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("command", commands())
 def test_command_runs(command: str, tmp_path: Path) -> None:

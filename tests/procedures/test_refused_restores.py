@@ -166,6 +166,7 @@ def test_another_cluster(cluster: Cluster, restore: Restore, tmp_path: Path) -> 
     assert_refused(restore("--wal-dir", cluster.archive, *LATEST), EXIT_WRONG_HISTORY)
 
 
+@pytest.mark.release("procedures")
 def test_nodes_that_still_run(tmp_path: Path) -> None:
     archive = tmp_path / "wal"
     archive.mkdir()

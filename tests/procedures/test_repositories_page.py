@@ -262,6 +262,7 @@ def test_the_lifecycle_rule_is_added_to_the_existing_ones(run_block):
     run_block("NoncurrentDays")
 
 
+@pytest.mark.release("procedures")
 @pytest.mark.parametrize(
     ("creation", "conversion"), [("key-create /etc", "backup-copy"), ("key_create", "copy_to")]
 )

@@ -95,6 +95,7 @@ def restored_orders(repository, directory):
         return {row.key for row in db.scan("orders")}
 
 
+@pytest.mark.costly("data loss")
 @pytest.mark.parametrize(
     "repository",
     ["directory", *in_release("procedures", ["ssh", "s3", "s3 without conditional puts"])],

@@ -14,6 +14,7 @@ from tests.support.cluster import Cluster, Member
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.costly("data loss")
 def test_old_members_that_start_beside_a_restored_node_do_not_serve(cluster: Cluster, archive: Path) -> None:
     """Bug 34: n1 was restored, and all three nodes were started at once.
 

@@ -72,7 +72,7 @@ def test_the_commands_run(tmp_path):
     assert "leader" in elected
 
 
-@pytest.mark.integration
+@pytest.mark.release("procedures")
 def test_the_first_change_adds_its_route(tmp_path):
     """The tour's exercise adds an admin operation. Apply it to a copy of the source, and call its route."""
     (addition,) = (block.text for block in blocks(TOUR) if block.language == "python")

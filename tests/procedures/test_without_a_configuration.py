@@ -12,7 +12,7 @@ from tests.support.cluster import BIN, Cluster, must
 from tests.support.polling import wait_until
 from tests.support.process import Process
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release("procedures")
 
 
 def start_with_flags(cluster, member):

@@ -117,6 +117,7 @@ def send_request(member: Member) -> socket.socket:
     return connection
 
 
+@pytest.mark.release("procedures")
 def test_one_helper_works_at_a_time_and_ends_with_its_caller_or_its_node(tmp_path, monkeypatch):
     started, scratch = tmp_path / "started", tmp_path / "scratch"
     started.touch()

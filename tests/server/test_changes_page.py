@@ -156,6 +156,7 @@ def test_the_command_of_a_group_spares_other_groups_with_the_same_field(browser,
     assert db.get("prices", "good").value["price"] == 2
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("clicked_in", ["selection-fields", "samples"])
 def test_a_click_on_a_field_leads_to_the_command_that_keeps_good_edits(browser, store, tmp_path, clicked_in):
     db, url = store
@@ -190,6 +191,7 @@ def test_a_click_on_a_field_leads_to_the_command_that_keeps_good_edits(browser, 
     assert_fits_a_phone(browser)
 
 
+@pytest.mark.release
 def test_a_range_gives_the_command_that_brings_back_an_emptied_table(browser, store, tmp_path):
     db, url = store
     put_all(db, "customers", {"ann": 1, "bob": 2})
@@ -218,6 +220,7 @@ def test_a_range_gives_the_command_that_brings_back_an_emptied_table(browser, st
     assert "deleted" in wait_for_text(browser, "groups")
 
 
+@pytest.mark.release
 def test_a_group_says_what_its_command_leaves(browser, store, tmp_path):
     """Bug: one run of a script had several equal groups, and each looked like all of it."""
     db, url = store
@@ -240,6 +243,7 @@ def test_a_group_says_what_its_command_leaves(browser, store, tmp_path):
     assert sum(row.value["total"] == 0 for row in db.scan("fees")) == int(announced) == 100
 
 
+@pytest.mark.release
 def test_back_a_reload_and_a_link_keep_the_writer_and_the_group(browser, store):
     """Bug: Back left the console, and a reload showed the list of writers."""
     db, url = store
@@ -284,6 +288,7 @@ def test_back_a_reload_and_a_link_keep_the_writer_and_the_group(browser, store):
     assert not browser.run("return revert.checkVisibility()")
 
 
+@pytest.mark.release
 def test_a_dragged_range_does_not_widen_to_the_whole_writer(browser, store, tmp_path):
     """Bug: after a visit to another tab, and in a link, the command reverted all changes of the writer."""
     db, url = store
@@ -324,6 +329,7 @@ def test_the_command_of_a_link_does_not_need_the_list_of_backups(browser, store)
     assert words[words.index("--repo") + 1] == db.transport.inner.config.backup.repo
 
 
+@pytest.mark.release
 def test_stored_text_stays_text_in_the_page_and_in_the_shell(browser, store, tmp_path):
     db, url = store
     # If the shell ran any of these texts, it would create a file "a", "b" or "c".
@@ -365,6 +371,7 @@ def test_a_mistyped_table_and_an_invalid_bound(browser, store):
     assert not browser.run("return document.getElementById('changes-total').innerText")
 
 
+@pytest.mark.release
 def test_it_needs_the_role_backup_and_a_repository(browser, tmp_path):
     tokens = tmp_path / "tokens"
     token_of = {
@@ -385,6 +392,7 @@ def test_it_needs_the_role_backup_and_a_repository(browser, tmp_path):
             )
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     "exit_selector",
     [

@@ -89,6 +89,7 @@ async def test_a_connection_with_a_request_stays(node_config: Config, connect: C
                 assert b" 200 " in await reader.readline()
 
 
+@pytest.mark.integration
 @pytest.mark.usefixtures("clock_without_stalls")
 async def test_headers_and_bodies_have_a_time_limit(
     node_config: Config, connect: Connect, monkeypatch: pytest.MonkeyPatch
@@ -148,6 +149,7 @@ async def test_large_bodies_share_one_budget(
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("target", "template"),
     [(b"POST /kv", b'{"ops":[{"put":{"table":"t","key":"k","value":%s}}]}'), (b"PUT /kv/t/k", b"%s")],

@@ -93,6 +93,7 @@ def test_paging_keeps_the_focus_and_a_link_can_page_back(browser, store):
     assert browser.run("return document.activeElement.id") == "previous"
 
 
+@pytest.mark.release
 def test_back_and_a_reload_keep_the_place(browser, store):
     _, url = store
     open_link(browser, url)
@@ -136,6 +137,7 @@ def test_back_and_a_reload_keep_the_place(browser, store):
     browser.wait("rows.innerText.trim() == '42'")
 
 
+@pytest.mark.release
 def test_a_link_opens_a_row_even_if_it_is_on_another_page(browser, store):
     _, url = store
     open_link(browser, url, table="orders")
@@ -165,6 +167,7 @@ def test_a_link_opens_a_row_even_if_it_is_on_another_page(browser, store):
     assert not browser.run("return detail.open")
 
 
+@pytest.mark.release
 def test_a_link_opens_the_same_row_of_a_result_or_none(browser, store):
     """Bug: it had only the position, and so opened whichever row was there by then."""
     db, url = store
@@ -265,6 +268,7 @@ def test_a_link_writes_nothing_and_its_text_stays_text(browser, store):
     assert browser.run("return document.images.length") == 0
 
 
+@pytest.mark.release
 def test_a_tuple_key_is_found_as_it_is_shown(browser, store):
     db, url = store
     moment = datetime(2026, 1, 31, tzinfo=UTC)
@@ -347,6 +351,7 @@ def test_a_long_key_can_be_read_whole(browser, store):
     assert browser.run("return detail.scrollWidth <= detail.clientWidth")
 
 
+@pytest.mark.release
 def test_failed_jobs_lead_to_their_errors_and_to_their_retry(browser, store):
     db, url = store
     names = '<b>"mail" & co', "--other"
@@ -389,6 +394,7 @@ def test_failed_jobs_lead_to_their_errors_and_to_their_retry(browser, store):
         browser.wait(f"document.querySelectorAll('#retry-jobs pre').length == {sum(failed)}")
 
 
+@pytest.mark.release
 def test_it_loads_again_after_an_outage(browser, tmp_path):
     """Bug: the error stayed, above old rows that looked current."""
     with Cluster(tmp_path, ["n1"], is_closed=False) as cluster:
@@ -435,6 +441,7 @@ def test_it_loads_again_after_an_outage(browser, tmp_path):
         wait_for_page(browser, 2)
 
 
+@pytest.mark.release
 def test_no_view_keeps_what_a_restore_has_discarded(browser, tmp_path):
     """Bug: an open tab showed the discarded value under SAFE, and Changes kept the error of the outage."""
     sections = {"backup": {"protect": str(created(tmp_path / "repo"))}}

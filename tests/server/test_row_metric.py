@@ -45,6 +45,7 @@ async def test_the_count_of_the_newest_state_is_exported(web, tmp_path):
     assert (node.gauges()[ROWS], node.gauges()[TIME]) == (0, backed_up[TIME])
 
 
+@pytest.mark.release("procedures")
 def test_the_member_with_the_newest_count_has_the_rows_of_the_backup(tmp_path):
     def last_count(member):
         """Return the (time, rows) of this member's last count."""

@@ -55,6 +55,7 @@ async def test_another_instance_leads_when_the_leader_fails(tmp_path, monkeypatc
         assert held.is_lost
 
 
+@pytest.mark.integration
 async def test_a_leader_is_cancelled_or_fenced_and_leads_again(tmp_path):
     """The first turn loses the lock while it waits, and the second while it writes. A later one succeeds."""
     turns = []

@@ -102,7 +102,7 @@ def test_take_reports_a_choice_that_it_could_not_obey():
     simulate(script)
 
 
-@pytest.mark.integration
+@pytest.mark.release("procedures")
 def test_the_example_of_a_webhook_sender(tmp_path):
     example = shutil.copytree(DOCS / "examples/webhooks", tmp_path / "webhooks")
     python = ["env", "-C", example, sys.executable]

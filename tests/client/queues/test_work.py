@@ -25,6 +25,7 @@ def cut_off_client(db):
     db.world.network.isolate(db.name, [machine.name for machine in db.world.machines])
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("ending", ["stop", "cancel", "cancel twice"])
 @pytest.mark.parametrize(
     "suppressed", [(), (asyncio.CancelledError,)], ids=["cancellable", "ignores cancellation"]
@@ -112,6 +113,7 @@ def test_a_lapsed_lease_completes_no_job_although_its_row_exists(in_transaction)
     simulate(script)
 
 
+@pytest.mark.integration
 def test_a_block_that_never_saw_its_lease_lapse_completes_its_job():
     async def script(db, queue):
         await queue.put(1)
