@@ -109,6 +109,7 @@ def new_location(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ca
         yield lambda: f"{LOCATION}/{uuid.uuid4()}"
 
 
+@pytest.mark.costly("data loss: a backup without its tables")
 @pytest.mark.parametrize("first", ["expire", "backup"])
 def test_a_backup_that_is_made_meanwhile_keeps_its_tables(
     tmp_path: Path, new_location: Callable[[], str], first: str

@@ -11,6 +11,8 @@ ROWS_MAX = 250
 """Nobody reads a longer table. It asks too many questions at once."""
 
 
+@pytest.mark.integration
+@pytest.mark.costly("a change commits its tables")
 @pytest.mark.parametrize("name", NAMES)
 def test_the_rules_decide_as_their_table_says(name):
     found = table(name)

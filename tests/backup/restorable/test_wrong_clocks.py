@@ -14,11 +14,7 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.mark.parametrize(
-    "kind",
-    [
-        pytest.param(kind, marks=pytest.mark.release) if kind == "one clock of three" else kind
-        for kind in KINDS
-    ],
+    "kind", [kind if kind == "one node" else pytest.param(kind, marks=pytest.mark.release) for kind in KINDS]
 )
 def test_each_moment_is_restored_correctly_or_refused(kind: str) -> None:
     counts = run_clocks(2, kind) + run_clocks(16, kind)
@@ -33,6 +29,7 @@ def test_a_time_that_a_wrong_clock_had_shown_before_is_refused(seed: int) -> Non
     assert run_clocks(seed, "one node")["moments refused"]
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("seed", [88, 277])
 def test_an_election_with_the_vote_of_a_wrong_clock_spoils_no_time(seed: int) -> None:
     """Bug: the new leader recorded the skew of the first two clocks, although the third one settled it."""

@@ -104,6 +104,7 @@ def vote_in_aside(data: Path) -> bytes:
     return (kept / "raft/vote").read_bytes()
 
 
+@pytest.mark.release("procedures")
 def test_a_few_kill_times(tmp_path: Path) -> None:
     kill_restores(6, tmp_path)
 

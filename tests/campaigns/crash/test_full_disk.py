@@ -10,6 +10,7 @@ import pytest
 from tests.campaigns.crash.full import points, run_with_full_disk
 from tests.campaigns.crash.runs import RUNS
 from tests.sim.checkers.violation import Violation
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -17,7 +18,7 @@ SAMPLE_STEP = {"alone": 83, "member": 61}
 """Points come in pairs, a brief fault and a lasting one, so an odd step samples both."""
 
 
-@pytest.mark.parametrize("run_name", RUNS)
+@pytest.mark.parametrize("run_name", ["alone", *in_release("campaigns", ["member"])])
 def test_a_slice_of_the_points(run_name: str) -> None:
     chosen = list(points(run_name))[7 :: SAMPLE_STEP[run_name]]
     assert len(chosen) >= 5, "the sample has become too small"

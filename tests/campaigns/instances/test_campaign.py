@@ -20,11 +20,13 @@ from tests.support.tiers import in_release
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.costly("data loss between instances")
 @pytest.mark.parametrize("seed", [1, *in_release("campaigns", [0, *range(2, 8)])])
 def test_the_rule_holds(seed):
     simulate(seed)
 
 
+@pytest.mark.release("campaigns")
 def test_the_rule_holds_while_history_files_expire():
     """Every fourth seed has a short retention."""
     assert simulate(11).counts["expired history file"]

@@ -20,7 +20,7 @@ EVENT_BY_FAULT = {
 }
 
 
-@pytest.mark.parametrize("seed", [1, 2, *in_release("campaigns", [0, *range(3, 8)])])
+@pytest.mark.parametrize("seed", [2, *in_release("campaigns", [0, 1, *range(3, 8)])])
 def test_a_seed(seed, tmp_path):
     key_file = new_key_file(tmp_path) if seed % 2 else ""  # Odd seeds encrypt the repository.
 
@@ -30,6 +30,7 @@ def test_a_seed(seed, tmp_path):
     assert counts["times restored"]
 
 
+@pytest.mark.release("campaigns")
 @pytest.mark.parametrize("seed", [0, 2], ids=["directory", "bucket"])
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_fault_alone(fault, seed):

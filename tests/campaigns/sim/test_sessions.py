@@ -23,6 +23,7 @@ from tests.sim.scenario import run
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.release("campaigns")
 def test_commands_are_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     """Some commands get more than one response, so the checker has something to compare."""
     checkers: list[Checker] = []

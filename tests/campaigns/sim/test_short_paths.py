@@ -22,7 +22,6 @@ from tests.sim.disk import SimFile
 from tests.sim.formed import LIMIT_S
 from tests.sim.keeping import form
 from tests.sim.world import World
-from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -35,6 +34,7 @@ def run_single_node_seeds(*kinds):
         scenario.run(seed, kinds)
 
 
+@pytest.mark.release("campaigns")
 def test_a_store_takes_every_short_path_and_grows_into_a_cluster():
     counts = scenario.run(SINGLE_NODE_SEEDS[0], ("crash", "reset")).counts
 
@@ -93,7 +93,8 @@ async def read_from_a_deposed_leader(world):
     await world.client(2, is_reader=True).run(lambda: world.clients.reads >= reads_goal)
 
 
-@pytest.mark.parametrize("seed", [0, *in_release("planted", [1, 2])])
+@pytest.mark.release("planted")
+@pytest.mark.parametrize("seed", range(3))
 def test_a_read_without_a_round_after_the_growth(monkeypatch, seed):
     def simulate():
         with World(f"deposed/{seed}") as world:

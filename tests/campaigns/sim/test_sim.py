@@ -34,6 +34,7 @@ def assert_enough_work(report: Report) -> None:
     assert report.counts["reads"] > 50
 
 
+@pytest.mark.costly("the simulation seed of the default tier")
 @pytest.mark.parametrize(
     "seed", [100, *in_integration([102]), *in_release("campaigns", [101, *range(103, 110)])]
 )
@@ -46,7 +47,7 @@ def test_a_seed(seed: int) -> None:
     assert_enough_work(scenario.run(seed))
 
 
-@pytest.mark.integration
+@pytest.mark.release("campaigns")
 def test_corruption_is_repaired() -> None:
     report = scenario.run(1, ("rot",))
 

@@ -98,7 +98,12 @@ def check_no_false_record(site):
 
 @pytest.mark.parametrize(
     ("kind", "has_state"),
-    [("directory", True), ("encrypted directory", False), ("bucket", False), ("encrypted bucket", False)],
+    [
+        pytest.param("directory", True, marks=pytest.mark.release("campaigns")),
+        pytest.param("encrypted directory", False, marks=pytest.mark.release("campaigns")),
+        ("bucket", False),
+        ("encrypted bucket", False),
+    ],
 )
 def test_restore(site, has_state):
     """With `has_state`, the destination already has older rows, which must be moved aside exactly once."""
@@ -124,7 +129,9 @@ def test_restore(site, has_state):
     fail_each_call(site, restore("/data", target, timeline), is_complete)
 
 
-@pytest.mark.parametrize("kind", ["directory", "bucket", "encrypted bucket", "lost response"])
+@pytest.mark.parametrize(
+    "kind", [*in_release("campaigns", ["directory"]), "bucket", "encrypted bucket", "lost response"]
+)
 def test_verification(site):
     clean_report = site.fork().run(verification(verify.FULL))
 
@@ -173,7 +180,7 @@ def test_verification_of_a_corrupt_repository(site, lost):
     fail_each_call(site, verification(verify.CHECKSUMS), is_complete)
 
 
-@pytest.mark.parametrize("kind", [*in_release("campaigns", ["directory"]), "bucket", "lost response"])
+@pytest.mark.parametrize("kind", [*in_release("campaigns", ["directory", "bucket"]), "lost response"])
 def test_copy(site):
     """`site.at_second()` is the target of the copy, which must end up with the source's contents."""
 

@@ -34,6 +34,7 @@ SEEDS = 400
 """How many seeds may be tried to find a planted bug."""
 
 
+@pytest.mark.release("campaigns")
 def test_seeds_pass_and_repeat():
     reports = [scenario.run(seed) for seed in range(4)]
     assert scenario.run(0) == reports[0]
