@@ -94,7 +94,8 @@ def _read_member(disk: Disk, paths: Paths, node_id: str, address: str) -> DiskSt
         )
         return DiskState(has_member_state=True, history=History(identity.cluster_id, (placeholder,)))
 
-    node_id = _read_node_id(disk, paths) or node_id
+    with contextlib.suppress(NeumannError, FileNotFoundError):  # `_why_unreadable` reports that
+        node_id = read_identity(disk, paths).node_id
     newest = _newest_configuration(disk, paths, manifest, node_id, address)
     state = DiskState(
         has_member_state=True,
@@ -131,17 +132,6 @@ def _newest_manifest(disk: Disk, paths: Paths) -> Manifest | None:
         manifests = [data.manifest for data in adopt.find_data(disk, paths)]
         return next((one for one in manifests if timeline in (None, one.history.timeline)), manifest)
     return manifest
-
-
-def _read_node_id(disk: Disk, paths: Paths) -> str:
-    """Return the id of the node that owns the directory, or "" if its identity can't be read.
-
-    `_why_unreadable` reports such an identity, and `decide` then does not let the node run.
-    """
-    try:
-        return read_identity(disk, paths).node_id
-    except FileNotFoundError, NeumannError:
-        return ""
 
 
 def _newest_configuration(

@@ -15,7 +15,7 @@ from neumann.errors import Unavailable
 from neumann.format.ids import Member
 from neumann.format.names import EMBEDDED_NODE_ID, Paths
 from neumann.node.lifecycle import protection_note
-from neumann.offline.tools.store_files import OnlySnapshot, StoreFiles, read_store_files
+from neumann.offline.tools.store_files import OnlySnapshot, StoreFiles, advising_on_damage, read_store_files
 
 START_ITS_NODE = (
     "start its server, and name it with --admin URL instead of --data-dir; "
@@ -40,7 +40,8 @@ def check_script_access(root: str, *, is_revert: bool = False) -> StoreFiles:
     if holder and not local.socket_address(root) and lock_holder(paths.lock) == holder:
         raise in_use_error(f"{root} is in use by process {holder}")
 
-    store = read_store_files(disk, root)
+    with advising_on_damage(disk, paths):
+        store = read_store_files(disk, root)
     if isinstance(store, OnlySnapshot):
         raise Unavailable(f"no node is running in {root}, and {store.reason}", remedy=START_ITS_NODE)
     if is_revert:

@@ -10,8 +10,9 @@ of the log that has every write which was acknowledged before the read began. Ta
 because they are open. If the node deletes a file before it is opened, the read starts again.
 """
 
+import posixpath
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from neumann.backup.data_directory.adopt import has_member_state, stored_node_id
@@ -21,7 +22,7 @@ from neumann.env.files import read_file
 from neumann.env.interfaces import Disk
 from neumann.errors import Corrupt, Unavailable
 from neumann.format import frame as frame_format
-from neumann.format import node_files
+from neumann.format import names, node_files
 from neumann.format import special as special_format
 from neumann.format.admin_replies import StatsReply
 from neumann.format.command import decode_body
@@ -103,8 +104,6 @@ def read_store_files(disk: Disk, root: str) -> StoreFiles | OnlySnapshot:
         except (Corrupt, FileNotFoundError) as error:
             # A file that a running node has deleted looks like corruption.
             if _file_names(disk, paths) == names_before:
-                if isinstance(error, Corrupt) and not error.remedy:
-                    error.remedy = _remedy(disk, paths, error)
                 raise
             problem = error.message if isinstance(error, Corrupt) else str(error)
 
@@ -114,11 +113,17 @@ def read_store_files(disk: Disk, root: str) -> StoreFiles | OnlySnapshot:
     )
 
 
-def _remedy(disk: Disk, paths: Paths, error: Corrupt) -> str:
-    is_of_store = str(error.detail.get("path")).startswith(f"{paths.store}/")
-    damage = Damage.TABLE if is_of_store else Damage.SEGMENT
-    remedy = remedy_from_files(disk, paths, damage)
-    return f"to only read older rows, pass --snapshot with a directory in {paths.snapshots}; {remedy}"
+@contextmanager
+def advising_on_damage(disk: Disk, paths: Paths) -> Iterator[None]:
+    """Add the remedy to any corruption that the block finds in the files of this store."""
+    try:
+        yield
+    except Corrupt as error:
+        is_table = names.parse_table(posixpath.basename(str(error.detail.get("path"))))
+        remedy = remedy_from_files(disk, paths, Damage.TABLE if is_table else Damage.SEGMENT)
+        older_rows = f"to only read older rows, pass --snapshot with a directory in {paths.snapshots}"
+        error.remedy = error.remedy or f"{older_rows}; {remedy}"
+        raise
 
 
 def _file_names(disk: Disk, paths: Paths) -> set[str]:

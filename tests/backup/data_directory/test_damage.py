@@ -211,9 +211,10 @@ def test_the_status_and_a_failed_read_agree_on_a_corrupt_table(plain):
     assert plain.read() == KEYS
 
 
-def test_a_command_that_reads_the_files_agrees_with_the_check(plain, admin):
+@pytest.mark.parametrize("fault", [garble, flip_a_bit])
+def test_a_command_that_reads_the_files_agrees_with_the_check(plain, admin, fault):
     """Bug: its error named no command."""
-    garble(plain.newest_table())
+    fault(plain.newest_table())
 
     export = admin("export", "t", "--data-dir", plain.data)
     assert export.code == Corrupt.exit_code
@@ -223,12 +224,45 @@ def test_a_command_that_reads_the_files_agrees_with_the_check(plain, admin):
     assert plain.read() == KEYS
 
 
+def test_a_command_leaves_corrupt_manifests_to_the_start(plain, admin):
+    """Bug: it advised a new timeline, although a start puts the published snapshot back."""
+    for path in plain.data.glob("store/*.manifest"):
+        remove(path)  # This spares the published copy, which may be a hard link.
+        path.write_bytes(b"corrupt")
+
+    export = admin("export", "t", "--data-dir", plain.data)
+
+    assert export.code == Corrupt.exit_code
+    assert not {"restore", "init-cluster"} & {name for name, *_ in commands_in(export.err)}
+    assert plain.read() == KEYS
+
+
+def test_a_merge_that_meets_a_corrupt_block_advises_a_recovery(plain, caplog):
+    """Bug: the node stopped with an error that named no command."""
+    flip_a_bit(plain.newest_table())
+
+    def write_until_a_merge_fails() -> None:
+        with plain.open() as db:
+            for number in range(100):  # Each snapshot adds a table file.
+                db.put("other", str(number), list(range(500)))
+                db.snapshot()
+
+    with pytest.raises(NeumannError):
+        write_until_a_merge_fails()
+
+    # The caller's error depends on which call the stop interrupts, and refers to the log.
+    plain.paste("\n".join(record.getMessage() for record in caplog.records if record.levelname == "ERROR"))
+    assert plain.read() == KEYS
+
+
 def test_a_log_without_other_files_is_restored_with_the_backups(backed_up):
+    """Bug: the check advised a restore that lacked the node's id."""
     for path in [backed_up.data / "store", *backed_up.data.glob("raft/*")]:
         if path.name != "wal":
             remove(path)
 
-    assert backed_up.follow_the_store() == KEYS
+    assert not commands_in(backed_up.check())
+    assert backed_up.follow_the_check() == KEYS
 
 
 @pytest.mark.release
