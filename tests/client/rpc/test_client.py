@@ -145,13 +145,30 @@ async def test_by_default_a_query_may_run_until_the_nodes_limit(monkeypatch) -> 
     monkeypatch.setitem(HELLO, "limits", {"query_timeout_s": 600.0})
     timeout_s = 0.1
 
-    def respond_late(_method):
-        return asyncio.create_task(asyncio.sleep(2 * timeout_s, "rows"))
+    def respond_late(method):
+        return asyncio.create_task(asyncio.sleep(2 * timeout_s, "rows")) if method == "query" else None
 
     async with server(respond_late) as address, neumann.connect(address) as db:
         db.transport.context.timeout_s = timeout_s  # This stands for the default of 10 s.
 
         assert await db.transport.request("query", ("SELECT 1", ())) == "rows"
+
+
+@pytest.mark.parametrize("pings", [0, 3], ids=["before the query", "during the query"])
+async def test_a_query_does_not_wait_for_the_limit_of_a_node_that_hangs(monkeypatch, pings) -> None:
+    """Bug: it failed only after `query_timeout_s`, long after the other nodes had elected a leader."""
+    node_limit_s = 600.0
+    monkeypatch.setitem(HELLO, "limits", {"query_timeout_s": node_limit_s})
+    answers = iter([None] * pings)
+
+    def hang(method):
+        return asyncio.Future() if method == "query" else next(answers, asyncio.Future())
+
+    async with server(hang) as address, neumann.connect(address) as db:
+        db.transport.context.timeout_s = 0.1  # This stands for the default of 10 s.
+
+        with pytest.raises(Unavailable):
+            await asyncio.wait_for(db.query("SELECT 1"), node_limit_s / 100)
 
 
 async def test_a_timeout_that_was_passed_ends_a_query_before_the_nodes_limit(monkeypatch) -> None:
