@@ -16,6 +16,7 @@ class Damage(Enum):
 
     VOTE = auto()  # The vote record, the sync mark or the identity. None of them holds a row.
     SEGMENT = auto()  # A file of the log that a check has read. A running node has applied its entries.
+    LOG_END = auto()  # The newest entries of the log. Like SEGMENT, but no scrub repairs it.
     TABLE = auto()  # A table file or a manifest that a read or a check has found corrupt.
     STATE = auto()  # A file that a start needs. An older snapshot and the log may replace it.
     WRITES = auto()  # Acknowledged writes: the intact files are known not to have them all.
@@ -34,7 +35,7 @@ def remedy_for_damage(damage: Damage, root: str, *, has_peers: bool, node_option
     keep_all = admin_command("init-cluster", *new_timeline)
     if damage is Damage.VOTE:
         return f"{_restore_in_python(root)}to keep every row: {keep_all}"
-    if damage is Damage.SEGMENT:
+    if damage in (Damage.SEGMENT, Damage.LOG_END):
         # The export comes first, because a snapshot stops the node if the open segment is corrupt.
         export = admin_command("export", "TABLE", "--output", "FILE")
         return (

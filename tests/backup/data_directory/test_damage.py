@@ -18,6 +18,8 @@ from neumann.backup.archive.catalog import log_end
 from neumann.env.disk import RealDisk
 from neumann.errors import Corrupt, NeumannError
 from neumann.format.names import Paths
+from neumann.offline.tools.verify_directory import verify_directory
+from tests.support import nodes
 from tests.support.cli import Admin, admin
 from tests.support.cluster import Cluster, Member, copy
 from tests.support.printed_commands import last_message, split_by_bash
@@ -351,6 +353,19 @@ def test_a_directory_without_its_snapshots_reports_the_end_of_its_log(plain):
     remove(plain.data / "store")
 
     assert log_end(RealDisk(), paths) == end
+
+
+async def test_the_check_tells_a_member_without_its_log_to_rejoin(tmp_path):
+    """Bug: it first advised waiting for a scrub, although that member cannot start."""
+    async with nodes.cluster(tmp_path) as (member, *_):
+        await member.node.snapshot(nodes.TIMEOUT_S)  # The other voters are then in the manifest.
+        data = Path(member.node.paths.root)
+    for segment in data.glob("raft/wal/*"):
+        remove(segment)
+
+    (corruption,) = verify_directory(RealDisk(), str(data)).corruption
+
+    assert [name for name, *_ in commands_in(corruption.remedy)] == ["rejoin"]
 
 
 def own_keys(member: Member) -> list[str] | None:
