@@ -34,6 +34,9 @@ class SimulatedCluster(Scenario):
     It inherits `until_safe`, `suspend`, `check_repository` and the faults from the campaign's Scenario.
     """
 
+    raft_config = None
+    """If set, this replaces the [raft] settings of the world."""
+
     def create_hosts(
         self, kind=OBJECT_STORE, backend=MemoryBackend, nodes=1, retain_entries=100_000, **settings
     ):
@@ -51,7 +54,8 @@ class SimulatedCluster(Scenario):
         peers = {f"n{n}": f"n{n}:7878" for n in range(1, nodes + 1)}
         configs = [world.config(name, peers) for name in peers]
         wal = replace(configs[0].wal, retain_entries=retain_entries, archive_timeout=600.0)
-        world.hosts = [Host(world, world.network, replace(config, wal=wal)) for config in configs]
+        raft = self.raft_config or configs[0].raft
+        world.hosts = [Host(world, world.network, replace(config, wal=wal, raft=raft)) for config in configs]
         return world.hosts
 
     async def start(self, *arguments, **settings):

@@ -22,7 +22,7 @@ from tests.campaigns.protection.scenario import new_key_file
 from tests.node.protection.simulated import new_history, simulated
 from tests.sim.disk import SimDisk
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("slow_timers")]
 
 
 async def start_with_table_files(cluster, **settings):

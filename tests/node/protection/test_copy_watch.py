@@ -18,12 +18,13 @@ from neumann.backup.files.repository import RepositoryFiles
 from tests.campaigns.protection.world import DAY_S
 from tests.node.protection import COPY_METRICS
 from tests.node.protection.simulated import for_bucket_and_directory, simulated
+from tests.support.cli import run_admin
 from tests.support.cluster import Cluster
 from tests.support.memory_backend import OBJECT_STORE, MemoryBackend, Storage
 from tests.support.polling import wait_until
 from tests.support.repositories import created
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("slow_timers")]
 
 TARGET = "s3://memory/offsite"
 
@@ -155,20 +156,24 @@ async def test_without_automatic_backups_a_backups_only_copy_falls_behind(cluste
     assert await copy_daily(cluster, 3) == []
 
 
-def test_no_procedure_waits_for_an_overdue_copy(tmp_path):
+def test_no_procedure_waits_for_an_overdue_copy(tmp_path, monkeypatch):
     settings = {"protect": str(created(tmp_path / "repo")), "copy_every": 0.001}
     with Cluster(tmp_path, ["n1"], {"backup": settings}) as cluster:
         cluster.start("--bootstrap")
         node = cluster["n1"]
-        wait_until(lambda: "twice copy_every" in node.admin("status").out, "it is overdue")
 
-        node.must_admin("status", "--wait", "60")
-        node.must_admin("cluster-status", "--wait", "60", "--for", "healthy")
-        node.must_admin("archive-check")
+        def admin(*words):
+            return run_admin(words, node.environ, monkeypatch)
+
+        wait_until(lambda: "twice copy_every" in admin("status").out, "it is overdue", every_s=0.2)
+
+        assert admin("status", "--wait", "60").code == 0
+        assert admin("cluster-status", "--wait", "60", "--for", "healthy").code == 0
+        assert admin("archive-check").code == 0
         assert node.serves()
 
         # Only a plain `status` reports the problem, with the exit status 1.
-        assert node.admin("status").code == 1
+        assert admin("status").code == 1
 
 
 def test_wait_protected_and_close_ignore_an_overdue_copy(tmp_path):

@@ -22,7 +22,7 @@ from tests.node.protection.simulated import (
     simulated,
 )
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("slow_timers")]
 
 
 async def daily_backups(cluster, kind, days):

@@ -13,7 +13,7 @@ from neumann.error_flags import MISSING_BUCKET
 from neumann.errors import NotFound
 from tests.node.protection.simulated import is_protected, simulated
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("slow_timers")]
 
 PROBE_S = 70
 """Within this time, the leader probes its bucket, and each follower notes that the cluster uses it."""

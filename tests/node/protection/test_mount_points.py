@@ -15,7 +15,7 @@ from neumann.format.names import CREATED
 from tests.node.protection.simulated import is_protected, simulated
 from tests.support.memory_backend import FILE_SYSTEM, MemoryBackend, Storage
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("slow_timers")]
 
 NOTICE_S = 70
 """Within this time, the leader probes its repository, and each follower notes that the cluster uses it."""

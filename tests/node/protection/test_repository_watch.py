@@ -21,7 +21,7 @@ from tests.campaigns.protection.world import Host
 from tests.node.protection.simulated import simulated
 from tests.support.polling import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("slow_timers")]
 
 COMMAND = "ship %p %f"
 INTERVAL_S = 310
