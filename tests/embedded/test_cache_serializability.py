@@ -94,6 +94,7 @@ def run_and_check(directory, planted=""):
     check([_INITIAL_WRITE, *committed], read_only)
 
 
+@pytest.mark.release
 def test_transactions_are_strictly_serializable_while_the_node_is_killed(tmp_path):
     run_and_check(tmp_path)
 

@@ -71,6 +71,7 @@ def test_a_recovery_from_an_encrypted_second_site_needs_no_key(encrypted):
     assert not Path("recovered/raft/was-encrypted").exists()
 
 
+@pytest.mark.release("procedures")
 def test_a_server_refuses_it_at_a_reload_and_at_its_start(encrypted, tmp_path):
     with Cluster(tmp_path, ["n1"]) as cluster:
         node = cluster["n1"]

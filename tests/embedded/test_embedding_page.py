@@ -21,6 +21,7 @@ pytestmark = pytest.mark.integration
 PAGE = DOCS / "guides/embedding.md"
 
 
+@pytest.mark.release("procedures")
 @pytest.mark.timeout(300)
 def test_the_blocks_in_order(tmp_path):
     """A reader runs the code blocks from top to bottom in one directory."""

@@ -163,7 +163,11 @@ db.put("t", "parent", 2)
 
 
 @pytest.mark.parametrize(
-    "changed", [pytest.param("", id="same settings"), pytest.param("batch_rows_max=50", id="other settings")]
+    "changed",
+    [
+        pytest.param("", id="same settings"),
+        pytest.param("batch_rows_max=50", id="other settings", marks=pytest.mark.release),
+    ],
 )
 def test_close_warns_once_if_only_a_dropped_handle_keeps_a_protected_store_open(tmp_path, changed):
     """The program prints the number of warnings after each close. It drops `first` after the first one."""

@@ -26,7 +26,9 @@ from neumann.errors import ConfigError
 from neumann.runtime import real_env
 from tests.embedded.driving import run_program
 from tests.node.replica.expiring import Clock
+from tests.support import nodes
 from tests.support.cluster import Cluster
+from tests.support.polling import until
 from tests.support.repositories import created
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -113,17 +115,19 @@ async def test_a_paused_store_with_overdue_rows_opens(tmp_path):
 
 
 @pytest.mark.integration
-def test_the_directory_of_a_cluster_member_needs_its_peers(tmp_path):
-    with Cluster(tmp_path) as cluster:
-        cluster.start("--bootstrap")
-        cluster.wait_voters(3)
-        member = cluster.leader()
-        member.stop()
-        before = {path: path.read_bytes() for path in member.data.glob("raft/*") if path.is_file()}
+async def test_the_directory_of_a_cluster_member_needs_its_peers(tmp_path):
+    async with nodes.cluster(tmp_path) as running:
+        member = await until(lambda: next((member for member in running if nodes.leads(member.node)), None))
+        member_id = member.node.config.node.id
+        running.remove(member)
+        await member.stop()
+
+        data = tmp_path / member_id
+        before = {path: path.read_bytes() for path in data.glob("raft/*") if path.is_file()}
         assert before
 
-        for node_id in (member.id, "embedded"):
-            with pytest.raises(ConfigError) as refused, neumann.sync.open(member.data, node_id=node_id):
+        for node_id in (member_id, "embedded"):
+            with pytest.raises(ConfigError) as refused, neumann.sync.open(data, node_id=node_id):
                 pass
             assert refused.value.detail == {"key": "[node] peers"}
             assert "new-timeline" not in str(refused.value)

@@ -23,6 +23,7 @@ def write_in_outage(db, repository):
     db.put("t", "k", 1)
 
 
+@pytest.mark.costly("data loss")
 @pytest.mark.usefixtures("short_stops")
 async def test_close_raises_but_never_replaces_the_error_of_the_block(tmp_path):
     """The stores run concurrently, because each retries for its full time."""

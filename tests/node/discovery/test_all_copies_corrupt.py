@@ -13,6 +13,7 @@ pytestmark = pytest.mark.integration
 SEED_WITH_EVERY_COPY_CORRUPT = 71364
 
 
+@pytest.mark.release("campaigns")
 def test_a_node_that_finds_every_copy_corrupt_names_the_restore() -> None:
     """Bug: it tried to join forever, and had no remedy."""
     outcome = DeadEnd(SEED_WITH_EVERY_COPY_CORRUPT).run()

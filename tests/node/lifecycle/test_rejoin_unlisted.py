@@ -58,6 +58,7 @@ async def rejoin_exit_code(data_dir):
     return (await asyncio.to_thread(run, command)).code
 
 
+@pytest.mark.costly("data loss")
 async def test_without_a_configuration_only_a_spare_voter_leaves(tmp_path):
     """Bug: the command knew no peers, and set two of three voters aside."""
     async with cluster(tmp_path) as running:

@@ -13,7 +13,8 @@ from neumann.backends.router import Backends
 from neumann.backup.files import writer_record
 from neumann.env.disk import RealDisk
 from neumann.errors import RefusedByState, Unavailable, WrongHistory
-from tests.support.cluster import BIN, Cluster, must, run
+from tests.support.cli import run_admin
+from tests.support.cluster import BIN, Cluster, run
 from tests.support.polling import wait_until
 
 pytestmark = pytest.mark.integration
@@ -40,7 +41,8 @@ def cluster(tmp_path):
         yield cluster
 
 
-def test_a_server_on_an_old_image_is_refused_until_the_printed_restore(cluster, tmp_path):
+@pytest.mark.costly("data loss")
+def test_a_server_on_an_old_image_is_refused_until_the_printed_restore(cluster, tmp_path, monkeypatch):
     """Bug: it served a balance that had been changed since, although its repository showed that."""
     server = cluster["n1"]
     shutil.copytree(server.data, tmp_path / "image")
@@ -55,11 +57,14 @@ def test_a_server_on_an_old_image_is_refused_until_the_printed_restore(cluster, 
     assert refused.code == RefusedByState.exit_code, refused.err
 
     program, *words = shlex.split(refused.err.partition("run: ")[2].splitlines()[0])
-    must([BIN / program, *words])
+    assert program == "neumann-admin"
+    restored = run_admin(words, {}, monkeypatch)
+    assert restored.code == 0, restored.err
     cluster.start()
     assert server.must_request("GET", "/kv/t/balance") == 0
 
 
+@pytest.mark.release("procedures")
 def test_a_server_starts_without_its_repository_unless_it_has_restore_if_missing(cluster, tmp_path):
     server = cluster["n1"]
     (tmp_path / "repo").rename(tmp_path / "unmounted")
@@ -73,6 +78,7 @@ def test_a_server_starts_without_its_repository_unless_it_has_restore_if_missing
     (tmp_path / "unmounted").rename(tmp_path / "repo")  # The stop would wait for it.
 
 
+@pytest.mark.release("procedures")
 def test_a_replaced_server_fails_every_health_check(cluster, tmp_path):
     """Bug: it refused all writes but looked healthy, so no platform restarted it after its successor died."""
     server = cluster["n1"]

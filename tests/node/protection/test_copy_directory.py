@@ -44,6 +44,7 @@ def is_safe(node: Node) -> bool:
     return bool(node.gauges()["cluster_safe"])
 
 
+@pytest.mark.costly("data loss")
 async def test_a_wiped_directory_is_reported_until_it_has_a_new_backup(tmp_path):
     """Bug: the cluster stayed SAFE and `archive-check` passed, although nothing could be restored."""
     snapshots = tmp_path / "repo/snapshots"

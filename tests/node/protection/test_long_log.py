@@ -64,6 +64,7 @@ async def calls_after(cluster, segments):
     return scrub_calls, minute_calls
 
 
+@pytest.mark.release
 @simulated
 async def test_only_the_scrub_visits_every_segment(cluster):
     await cluster.start()

@@ -63,6 +63,7 @@ def modules_that_warned(caplog):
     return {record.module for record in caplog.records if record.levelname == "WARNING"}
 
 
+@pytest.mark.release
 @simulated
 async def test_a_few_stops_wait_so_that_table_files_do_not_pile_up(cluster, monkeypatch, caplog):
     """Bug: every run started the merge over, and it blocked all others forever."""
@@ -74,6 +75,7 @@ async def test_a_few_stops_wait_so_that_table_files_do_not_pile_up(cluster, monk
     assert not modules_that_warned(caplog), "the wait must leave time for the last upload"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("is_expected", [False, True])
 @simulated
 async def test_a_stop_warns_of_a_merge_that_takes_too_long(cluster, monkeypatch, caplog, is_expected):

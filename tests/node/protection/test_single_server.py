@@ -14,6 +14,7 @@ from tests.support.cli import Server, run_admin
 from tests.support.cluster import Member
 from tests.support.polling import wait_until
 from tests.support.repositories import created
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -31,7 +32,8 @@ def record_in(repository):
     return writer_record.read(Backends(RealDisk()).backend(os.fspath(repository))).record
 
 
-@pytest.mark.parametrize("is_copy", [False, True])
+@pytest.mark.costly("data loss")
+@pytest.mark.parametrize("is_copy", [False, *in_release("procedures", [True])])
 def test_a_second_server_waits_until_the_first_has_stopped(tmp_path, is_copy):
     """Bug: both servers acknowledged writes, and the survivor lacked those of the other."""
     repository = created(tmp_path / "repo")
@@ -71,6 +73,7 @@ def test_a_second_server_waits_until_the_first_has_stopped(tmp_path, is_copy):
             new.kill()
 
 
+@pytest.mark.release("procedures")
 def test_a_store_releases_the_record_when_it_gains_a_member(tmp_path, monkeypatch):
     repository = created(tmp_path / "repo")
     first = protected_server(tmp_path / "first", repository)

@@ -21,6 +21,7 @@ from tests.sim.net import Weather
 from tests.support.memory_backend import OBJECT_STORE
 from tests.support.polling import until
 from tests.support.relay import MBIT
+from tests.support.tiers import in_release
 
 SIZE = 1_000_000
 
@@ -62,7 +63,7 @@ async def boot_and_write(host):
 @pytest.mark.integration
 @for_bucket_and_directory
 @pytest.mark.parametrize("is_new", [True, False], ids=["new", "restarted"])
-@pytest.mark.parametrize("pause_s", [0.02, 0.1, 0.2])
+@pytest.mark.parametrize("pause_s", [0.1, *in_release("long", [0.02, 0.2])])
 @simulated
 async def test_an_import_just_after_a_start_is_protected_by_its_first_upload(cluster, kind, is_new, pause_s):
     host = new_host(cluster, kind)
