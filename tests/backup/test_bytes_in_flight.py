@@ -10,6 +10,7 @@ import os
 import resource
 import time
 import tracemalloc
+import uuid
 
 import pytest
 
@@ -25,7 +26,6 @@ from neumann.format.frame import Kind
 from neumann.runtime import file_env
 from tests.support.bucket import LOCATION, serving
 from tests.support.many_starts import write_log, write_starts
-from tests.support.remotes import store
 from tests.support.tables import write_table
 
 pytestmark = pytest.mark.integration
@@ -50,21 +50,17 @@ def backends():
         yield backends
 
 
-@pytest.fixture(scope="module")
-def object_store():
-    """A local S3 server. It runs in another process, so its buffers do not count."""
-    with store() as server:
-        yield server
-
-
 @pytest.fixture
-def encrypted(object_store, backends, tmp_path, monkeypatch):
-    """The backend of an encrypted repository in the object store, already connected."""
-    for name, value in object_store.environ.items():
+def encrypted(bucket, backends, tmp_path, monkeypatch):
+    """The backend of an encrypted repository in the object store, already connected.
+
+    The server of `bucket` runs in another process, so its buffers do not count.
+    """
+    for name, value in bucket.environ.items():
         monkeypatch.setenv(name, value)
     key_file = str(tmp_path / "key")
     create_key_file(key_file)
-    backend = backends.repository(f"{LOCATION}/{tmp_path.name}", key_file)
+    backend = backends.repository(f"{LOCATION}/{uuid.uuid4()}", key_file)
     backend.create("first", b"connects, and creates the data key")
     return backend
 
@@ -91,6 +87,7 @@ def test_a_multipart_upload_holds_one_part(encrypted):
     assert encrypted.read("file").data == 20 * piece
 
 
+@pytest.mark.release
 def test_the_table_files_of_a_backup_share_their_read_ahead(tmp_path, backends, monkeypatch):
     monkeypatch.setattr(content, "_AHEAD_BYTES_TOTAL", 4 * MIB)
     [state] = write_starts(tmp_path, 1)

@@ -15,6 +15,7 @@ from neumann.errors import ArchiveGap, Corrupt, Unauthorized, WrongHistory
 from tests.backup.corrupting import zero_seal
 from tests.support.bits import flip
 from tests.support.cli import Server, run_admin
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -177,7 +178,10 @@ def test_all_commands_agree(fault: str, original: Path, other: Path, tmp_path: P
         assert report.ok == (part not in scope), (depth, report)
 
 
-@pytest.mark.parametrize("command", [command for command, scope in SCOPES.items() if "log" in scope])
+LOG_CHECKS = [command for command, scope in SCOPES.items() if "log" in scope]
+
+
+@pytest.mark.parametrize("command", [*in_release("procedures", LOG_CHECKS[:-1]), LOG_CHECKS[-1]])
 def test_a_wrong_token_does_not_hide_a_missing_end(command, tmp_path: Path, monkeypatch) -> None:
     """Only the cluster knows that the newest segment is gone. Bug: its 401 turned exit 4 into exit 0."""
     monkeypatch.setattr("neumann.backup.verify._RECHECK_S", 0.0)  # no pause before a check looks again

@@ -46,6 +46,7 @@ def interrupt_at_each_step(run: Callable[[int], int], stride: int) -> None:
     assert number > 0, "no step was interrupted"
 
 
+@pytest.mark.costly("data loss: a kept file is deleted")
 def test_expire_killed_before_any_step(tmp_path: Path) -> None:
     """A check then finds no problem, no kept file is missing, and the next run completes the work."""
     months = Months(tmp_path)

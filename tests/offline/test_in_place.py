@@ -30,6 +30,7 @@ from tests.support.bits import flip
 from tests.support.bucket import LOCATION, serving
 from tests.support.histories import Cluster
 from tests.support.repositories import created
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -70,6 +71,7 @@ def bytes_read_by_process():
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize("location", ["directory", *in_release("long", ["host", "store"])], indirect=True)
 def test_small_questions_read_little(location, is_encrypted, tmp_path, downloaded):
     cluster = cluster_with_rows(tmp_path, 10_000)
     table_bytes = cluster.snapshot(f"{tmp_path}/source/snapshots").tables[0].raw_bytes

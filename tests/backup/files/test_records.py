@@ -100,6 +100,7 @@ def test_a_check_notices_each_corrupt_record_and_fails_for_a_fact(tmp_path):
         assert (fails, is_skipped) == (is_fact, not is_fact), file
 
 
+@pytest.mark.integration
 def test_no_module_writes_a_record_that_is_not_declared():
     undeclared = re.compile(rf"\.write_record\(|\b({RecordFile.__name__}|{RecordKind.__name__})(\[\w+\])?\(")
     users = {

@@ -31,6 +31,7 @@ from neumann.storage.store.table_writer import write_runs
 from tests.backup.restore.restoring import DISK, restore_options, run_restore
 from tests.support.histories import Cluster, rows_in
 from tests.support.process import own_children
+from tests.support.tiers import in_release
 
 
 @pytest.fixture(autouse=True)
@@ -56,7 +57,7 @@ def jobs(monkeypatch: pytest.MonkeyPatch) -> Iterator[list[str]]:
     assert own_children() <= children_before
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [0, 1, *in_release("long", range(2, 6))])
 @pytest.mark.integration
 def test_helpers_change_no_row(
     tmp_path: Path, jobs: list[str], monkeypatch: pytest.MonkeyPatch, seed: int
@@ -178,6 +179,7 @@ def test_more_cores_take_up_to_two_helpers(cores: int, count: int) -> None:
     assert int(subprocess.check_output([sys.executable, "-c", script])) == count
 
 
+@pytest.mark.integration
 def test_a_full_disk_under_a_helper_has_a_remedy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # Prefix the helper's program with a line that sends its writes to /dev/full.
     full = "import os; os.pwrite = lambda _, data, at: os.write(os.open('/dev/full', os.O_WRONLY), data); "

@@ -28,6 +28,7 @@ from neumann.node.protection import repository_probe
 from neumann.storage.store.manifests import load_newest
 from tests.support.aged_repository import add_part, write_aged
 from tests.support.bucket import LOCATION, serving
+from tests.support.tiers import in_release
 
 SEGMENTS = 18
 
@@ -69,6 +70,7 @@ def test_a_probe_of_an_encrypted_directory_closes_its_files(source, tmp_path):
 
 
 @pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize("location", ["directory", *in_release("long", ["host", "store"])], indirect=True)
 def test_the_node_confirms_the_log_of_a_copy(source, location, tmp_path, monkeypatch, is_encrypted):
     key_file = ""
     if is_encrypted:
@@ -117,6 +119,7 @@ def test_an_ordinary_start_reads_the_record_once_and_does_not_write_it(source, t
     assert write.call_count == 0
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("has_record", [True, False])
 def test_a_start_after_a_short_run_completes_the_parents_record(source, tmp_path, monkeypatch, has_record):
     history = restore_automatically(tmp_path / "first", source)
