@@ -165,6 +165,7 @@ def keys(directory):
         return {row.key for row in db.scan("t")}
 
 
+@pytest.mark.costly("data loss")
 @pytest.mark.parametrize(
     ("cycle", "kind"),
     [

@@ -137,6 +137,7 @@ def test_both_clusters_name_the_other_one_and_the_remedy_keeps_the_rows():
     simulate(script)
 
 
+@pytest.mark.integration
 def test_a_stray_node_counts_as_down_for_rejoin():
     """Bug: its leadership let a member give up a state that the quorum needed."""
 

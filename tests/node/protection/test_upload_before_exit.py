@@ -92,6 +92,7 @@ async def test_a_repository_that_hangs_is_awaited_only_once(cluster, writes):
     assert cluster.world.loop.time() - started_s < SHUTDOWN_S + 3  # The stop makes one last attempt.
 
 
+@pytest.mark.usefixtures("slow_timers")
 @simulated
 async def test_a_cleanup_is_expected_until_a_write_or_another_application(cluster):
     await cluster.start()

@@ -85,6 +85,7 @@ async def check_random_query(db, rows, random):
     assert actual == expected, (where, options)
 
 
+@pytest.mark.release
 async def test_generated_writes_and_queries(tmp_path):
     random = Random(0)
     async with neumann.open(tmp_path, shared=False, timeout_s=60) as db:

@@ -115,6 +115,7 @@ def test_a_row_is_decoded_whole_or_has_the_same_named_fields(no_row_is_exempt):
     assert partial_rows > 200
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("statement", STATEMENTS)
 def test_a_statement_has_the_same_outcome_on_both_paths(no_row_is_exempt, monkeypatch, statement):
     rng = random.Random(statement)

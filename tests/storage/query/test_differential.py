@@ -192,7 +192,7 @@ def random_statement(rng: random.Random) -> tuple[str, bool]:
     return f"SELECT key, c, revision FROM {table} x WHERE {where} ORDER BY {order} {direction} {page}", True
 
 
-@pytest.mark.parametrize("seed", [*range(3), *in_release("campaigns", range(3, 8))])
+@pytest.mark.parametrize("seed", [2, *in_release("campaigns", [0, 1, *range(3, 8)])])
 def test_statements(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     view, sqlite = random_tables(rng, tmp_path)
@@ -325,7 +325,8 @@ def random_join(rng):
     return f"{start} x.key, y.key, y.c, y.time FROM {tables} ORDER BY x.key {direction}, y.key {page}"
 
 
-@pytest.mark.parametrize("seed", [0, *in_release("campaigns", range(1, 4)), 13])
+@pytest.mark.release("campaigns")
+@pytest.mark.parametrize("seed", [*range(4), 13])
 def test_joins_and_subqueries(tmp_path, seed):
     rng = random.Random(seed)
     view, sqlite = random_tables(rng, tmp_path, rows=18)
@@ -367,7 +368,8 @@ def random_join_of_lists(rng):
     )
 
 
-@pytest.mark.parametrize("seed", [0, 4, *in_release("campaigns", range(5, 9))])
+@pytest.mark.release("campaigns")
+@pytest.mark.parametrize("seed", [0, *range(4, 9)])
 def test_lists_on_both_sides_of_a_join(tmp_path, seed):
     rng = random.Random(seed)
     # A list may select only the integers of a mixed field, which by design makes the field INTEGER.
@@ -402,7 +404,7 @@ def empty_in_condition(rng):
     return f"{left} {rng.choice(['IN', 'IN', 'IN', 'NOT IN'])} ({values})"
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 3, *in_release("campaigns", [1, 2])])
 def test_empty_tables_subqueries_and_lists(tmp_path, seed):
     rng = random.Random(seed)
     view, sqlite = random_tables(rng, tmp_path, rows=12)
@@ -512,7 +514,8 @@ def text_condition(rng, params):
     return form.format(*(constant() for _ in range(form.count("{}"))), f=field)
 
 
-@pytest.mark.parametrize("seed", [0, *in_release("campaigns", [1])])
+@pytest.mark.release("campaigns")
+@pytest.mark.parametrize("seed", range(2))
 def test_filters_on_text(tmp_path, seed):
     rng = random.Random(seed)
     view, sqlite = table_with_every_value(rng, tmp_path)
@@ -617,7 +620,7 @@ def with_numbers(rows):
     return Counter(tuple(2 if cell == "2" else cell for cell in row) for row in rows)
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", [*range(4), *in_release("campaigns", range(4, 8))])
 def test_aged_tables(tmp_path, seed):
     """If an odd text or float changes how the integers of its field compare, the statement is refused."""
     rng = random.Random(seed)
@@ -714,6 +717,7 @@ def test_indexes_on_aged_tables(tmp_path, seed):
     assert_indexes_match_scans(rng, view, TABLES, "abc", statements)
 
 
+@pytest.mark.release("campaigns")
 @pytest.mark.parametrize("seed", range(1))
 def test_indexes_in_joins_and_subqueries(tmp_path, seed):
     rng = random.Random(seed)
@@ -721,6 +725,7 @@ def test_indexes_in_joins_and_subqueries(tmp_path, seed):
     assert_indexes_match_scans(rng, view, TABLES, "abc", [(random_join(rng), ()) for _ in range(100)])
 
 
+@pytest.mark.release("campaigns")
 @pytest.mark.parametrize("seed", range(2))
 def test_indexes_on_every_kind_of_value(tmp_path, seed):
     rng = random.Random(seed)

@@ -224,7 +224,8 @@ def test_a_statement_has_the_answer_of_sqlite_or_is_told_to_qualify(seed):
     assert outcomes["rows"] > statements / 5, "too few statements returned rows"
 
 
-@pytest.mark.parametrize("seed", [0, *in_release("campaigns", range(1, 6))])
+@pytest.mark.release("campaigns")
+@pytest.mark.parametrize("seed", range(6))
 def test_a_statement_with_qualified_names_is_never_refused(seed):
     rng = random.Random(seed)
     view, sqlite = tables_in_both(rng)

@@ -103,6 +103,7 @@ def test_a_join_with_several_chosen_rows_keeps_its_order(shop):
     run_and_count_reads(shop, "SELECT o.key FROM users u JOIN orders o ON o.text = u.key WHERE u.team = 7")
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize(
     ("lifetime", "scans_max"),
     [pytest.param(2600, 1.5, id="fields stay"), pytest.param(100, 4, id="fields last 100 rows")],

@@ -27,6 +27,7 @@ from tests.storage.query.counting import Counting
 from tests.support.query_state import State, never_cancel, rows_of
 from tests.support.rows import Rows, in_order
 from tests.support.tables import write_table
+from tests.support.tiers import in_integration
 
 
 def stored_rows(values: dict[int, Any], table: str = "t") -> Rows:
@@ -77,7 +78,7 @@ def random_value(rng: random.Random, rare_fields: list[str]) -> Any:
     return rng.choices([{"a": 1}, None, "not a map", {1: 2}], [100, 50, 1, 1])[0]
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", [*range(10), *in_integration(range(10, 40))])
 def test_the_columns_are_those_of_a_full_scan_after_any_writes_and_timeouts(tmp_path, seed):
     rng = random.Random(seed)
     rare_fields = rng.sample([*"bcdefghAB", "", "key", "_key", "value", "x\0"], 5)

@@ -36,6 +36,7 @@ from tests.sim.interfaces import Pace, SimIoThread, SimJobs
 from tests.sim.loop import Process, ProcessDied, SimLoop
 from tests.storage.store.log import Log, some_command
 from tests.support.rows import HISTORY, Rows, live, manifest_of
+from tests.support.tiers import in_integration
 
 STORE, LOG = "/data/store", "/data/log"
 KEYS = 60
@@ -286,7 +287,7 @@ def assert_snapshots_match(node: Node, reference: Reference) -> None:
     assert node.digests.items() <= reference.digests.items()
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [*range(2), *in_integration(range(2, 6))])
 def test_the_layout_does_not_depend_on_a_loss_of_power_at_any_change_of_the_disk(seed: int) -> None:
     """Bug 5: the applied index was saved apart from the data, so after a crash replicas held different rows.
 
@@ -321,6 +322,7 @@ def test_the_layout_does_not_depend_on_a_loss_of_power_at_any_change_of_the_disk
     assert len(other_files - needed) <= 1, "only the output of a merge may wait for its marker"
 
 
+@pytest.mark.costly("data loss")
 @pytest.mark.integration
 def test_one_loss_of_power_at_each_change_of_the_disk() -> None:
     """Bug 6: a crash while the store was rewritten left data and an applied index that did not match.

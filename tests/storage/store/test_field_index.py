@@ -12,9 +12,10 @@ import pytest
 from neumann.format.command import pack_value
 from neumann.format.find import make_query
 from neumann.storage.store.field_index import FieldIndex
+from tests.support.tiers import in_integration
 
 
-@pytest.mark.parametrize("rows", [0, 3, 20_000])
+@pytest.mark.parametrize("rows", [0, 3, *in_integration([20_000])])
 @pytest.mark.parametrize("order_by", ["a", "-a"])
 def test_a_bulk_load_equals_single_additions(rows, order_by):
     # Rows whose field is a float, a repeated string, a unique string or null.

@@ -22,6 +22,7 @@ from neumann.storage.store.store import COLD, LsmTree
 from neumann.storage.store.view import View
 from tests.support.rows import HISTORY, Rows, in_order, live, manifest_of, some_rows
 from tests.support.tables import write_table
+from tests.support.tiers import in_integration
 
 DISK = RealDisk()
 NO_BYTE_LIMIT = 1 << 30
@@ -76,7 +77,7 @@ def check_scans(store: LsmTree, view: View, model: Rows, rng: random.Random) -> 
             assert view.count(start, stop) == len(expected_rows)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [*range(2), *in_integration(range(2, 6))])
 def test_reads_against_a_dictionary(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     store = LsmTree.open(DISK, str(tmp_path), manifest_of(), 1 << 20)

@@ -20,6 +20,7 @@ from neumann.format.frame import Frame
 from neumann.storage.wal import writer
 from tests.sim.disk import SimCrash, SimDisk
 from tests.storage.wal.bench import Bench
+from tests.support.tiers import in_integration
 
 Step = Callable[[Bench], None]
 
@@ -180,7 +181,7 @@ def test_a_crash_at_every_change_of_a_recovery(name: str) -> None:
             expectation.check(second_restart)
 
 
-@pytest.mark.parametrize("seed", range(25))
+@pytest.mark.parametrize("seed", [*range(8), *in_integration(range(8, 25))])
 def test_random_schedules(seed: int) -> None:
     """Bug 10: a crash sometimes left a log that could not be opened."""
     rng = Random(seed)

@@ -159,6 +159,7 @@ async def test_runs_that_only_read_do_not_keep_the_log_forever(tmp_path, monkeyp
     assert dropped_through >= revision
 
 
+@pytest.mark.release
 async def test_the_log_is_kept_for_watches_beyond_retain_entries(tmp_path):
     async with neumann.open(str(tmp_path)) as db:
         since = await db.index()
