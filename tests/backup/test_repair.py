@@ -171,6 +171,7 @@ def test_a_backup_repairs_damage_that_it_finds_itself(backups):
     assert backups.all_restore()
 
 
+@pytest.mark.release
 def test_an_older_snapshot_repairs_a_file_that_was_compacted_away(backups):
     # Overwrite the rows until compaction has replaced the shared file in the store.
     while (backups.shared.parents[1] / backups.take().id / backups.shared.name).exists():

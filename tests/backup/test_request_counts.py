@@ -18,6 +18,7 @@ from neumann.format.times import time_text
 from tests.support.aged_repository import LAST_POINT, TABLE, add_records, time_of, write_aged
 from tests.support.bucket import LOCATION, serving
 from tests.support.cli import run_admin
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -90,7 +91,7 @@ def test_only_recent_segments_are_downloaded_and_each_once(name: str, bucket, ad
     assert set(downloads.values()) == {1}
 
 
-@pytest.mark.parametrize("name", ["name", "search", "list"])
+@pytest.mark.parametrize("name", ["name", *in_release("long", ["search", "list"])])
 @pytest.mark.parametrize("cache", ["missing", "corrupt", "stale"])
 def test_the_cache_changes_no_result(name: str, cache: str, bucket, admin, tmp_path: Path) -> None:
     expected = outcome_of(name, admin(*COMMANDS[name]))
@@ -132,6 +133,7 @@ def test_a_drill_reads_the_log_once_and_in_parallel(bucket, admin) -> None:
     assert bucket.peak > 1
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("has_cache", [True, False])
 def test_cold_objects_are_not_read_unless_needed(has_cache: bool, bucket, admin) -> None:
     """Cold objects are in an archive storage class, and cannot be read until they are thawed."""

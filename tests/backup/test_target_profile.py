@@ -38,6 +38,7 @@ def source_policy():
     return json.dumps({"Version": "2012-10-17", "Statement": statements})
 
 
+@pytest.mark.release
 def test_a_profile_reaches_a_bucket_of_the_same_name_at_another_provider(
     tmp_path_factory, tmp_path, monkeypatch
 ):

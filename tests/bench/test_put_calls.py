@@ -7,7 +7,7 @@ import pytest
 from bench.harness.stage import Stage
 from bench.put_calls import Counted
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.release("benchmarks")
 
 LEADER_CALLS_MAX = 500
 """Some 415, and more if every put lasts longer than the 5 ms for which the other follower waits for its

@@ -162,7 +162,7 @@ def answer(changes):
 
 @pytest.mark.integration
 @pytest.mark.parametrize(
-    "seed", [*range(6), *(pytest.param(n, marks=pytest.mark.release) for n in range(6, 60))]
+    "seed", [*range(2), *(pytest.param(n, marks=pytest.mark.release) for n in range(2, 60))]
 )
 def test_both_ways_agree(tmp_path, monkeypatch, seed):
     traffic = Traffic(tmp_path, seed)
