@@ -82,13 +82,20 @@ def collect_command(root, *arguments):
     ("arguments", "expected"),
     [
         pytest.param([], {"new"}, id="no arguments"),
-        pytest.param(["tests"], {"new"}, id="the whole directory"),
+        pytest.param(["tests"], {"new"}, id="the whole directory", marks=pytest.mark.release),
         pytest.param(["--full", "--shuffle", "1"], {"new", "fixture", "marked"}, id="full and shuffled"),
         pytest.param(["tests/test_sample.py"], {"new", "fixture", "marked"}, id="a file"),
-        pytest.param(["-m", "integration and not release"], {"fixture", "marked"}, id="a mark"),
-        pytest.param(["--all"], {"new", "fixture", "marked", "long", "bug"}, id="all"),
-        pytest.param(["tests/test_sample.py::test_bug"], {"bug"}, id="a node id"),
-        pytest.param(["--part", "long"], {"long"}, id="the default part"),
+        pytest.param(
+            ["-m", "integration and not release"],
+            {"fixture", "marked"},
+            id="a mark",
+            marks=pytest.mark.release,
+        ),
+        pytest.param(
+            ["--all"], {"new", "fixture", "marked", "long", "bug"}, id="all", marks=pytest.mark.release
+        ),
+        pytest.param(["tests/test_sample.py::test_bug"], {"bug"}, id="a node id", marks=pytest.mark.release),
+        pytest.param(["--part", "long"], {"long"}, id="the default part", marks=pytest.mark.release),
         pytest.param(["--part", "planted"], {"bug"}, id="a named part"),
     ],
 )
@@ -113,7 +120,7 @@ def test_a_file_is_imported_only_with_its_tier(project):
     assert run(collect_command(project, "--full")).code == pytest.ExitCode.INTERRUPTED  # by the ImportError
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_the_default_tier_imports_only_files_that_have_one_of_its_tests():
     listed = must(collect_command(ROOT), {"PYTEST_ADDOPTS": ""}, timeout_s=280)
     with_tests = {ROOT / name for name in re.findall(r"^(tests/\S+?\.py)::", listed, re.MULTILINE)}

@@ -54,7 +54,10 @@ print(neumann.Repository("repo").restore("copy", until="latest").rows)
 
 @pytest.mark.parametrize(
     "patch",
-    [pytest.param("", id="everything patched"), pytest.param("thread=False", id="threads not patched")],
+    [
+        pytest.param("", id="everything patched"),
+        pytest.param("thread=False", id="threads not patched", marks=pytest.mark.release),
+    ],
 )
 def test_the_advice_for_gevent_works(tmp_path, patch):
     def run_after_patch(call):

@@ -287,6 +287,7 @@ async def test_frames_of_an_earlier_term_count_as_durable(tmp_path: Path) -> Non
         assert durable_index == synced.point.index
 
 
+@pytest.mark.integration
 async def test_the_nodes_of_a_cluster_never_sync_their_log_on_the_event_loop(tmp_path, monkeypatch) -> None:
     """A leader whose disk hangs must keep writing through the disks of its followers, and answer /health.
 

@@ -175,8 +175,10 @@ def test_a_marker_between_a_step_and_the_next_tick_records_the_step() -> None:
     run(script, node_count=1)
 
 
-@pytest.mark.parametrize("node_count", [1, 3])
-@pytest.mark.parametrize(("step_s", "gap_s"), [(10, 1), (30, 15)])
+@pytest.mark.parametrize(
+    ("step_s", "gap_s", "node_count"),
+    [(10, 1, 1), (10, 1, 3), (30, 15, 1), pytest.param(30, 15, 3, marks=pytest.mark.release)],
+)
 def test_a_time_that_two_steps_back_repeat_is_refused(node_count: int, step_s: int, gap_s: int) -> None:
     """Bug: an idle log had no marker for the second step, so a restore to that time lacked earlier writes."""
 

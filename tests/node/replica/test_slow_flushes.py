@@ -67,6 +67,7 @@ async def test_a_leader_holds_writes_and_keeps_applying(world):
     await writing
 
 
+@pytest.mark.integration
 @simulated
 async def test_a_follower_stops_applying_and_catches_up(world):
     replica = world.replica(follower(world))
