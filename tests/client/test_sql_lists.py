@@ -69,6 +69,7 @@ def statements(rng, column, operator, items, literal_of):
     return Template(select) + rng.choice([t"{values}", t"({values})"]), f"{select}({literals})"
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("model", ["own model", "recorded model", "no model"])
 @pytest.mark.parametrize("type_", TYPES, ids=lambda type_: type_.cls.__name__)
 def test_a_list_is_like_the_literal_list(type_, model):

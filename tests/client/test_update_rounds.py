@@ -180,6 +180,7 @@ def test_the_function_gets_what_its_store_has_just_written_through_a_follower(wr
     simulate(script)
 
 
+@pytest.mark.integration
 def test_once_a_write_has_met_an_outage_an_update_sends_none_until_the_quorum_is_back():
     """A node without a leader holds a write for longer than the client waits, which leaves it in doubt."""
 

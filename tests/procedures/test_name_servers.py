@@ -132,6 +132,7 @@ def test_a_live_node_is_found_if_its_name_resolves(site, dns, unresolved, has_te
     assert ("start: join" in results["explain"].out) == is_found, results["explain"]
 
 
+@pytest.mark.release("procedures")
 def test_a_rejoin_without_a_configuration_warns_before_its_prompt(site):
     rejoin = COMMANDS["rejoin"]._replace(has_terminal=True, has_config=False)
 

@@ -141,10 +141,9 @@ def test_a_server_at_a_new_site_ends_restorable(site, source, steps_of, paste, k
     assert steps.index("mount") < steps.index("--init")
 
 
-@pytest.mark.parametrize(
-    "protects", [pytest.param(False, id="cp"), pytest.param(True, id="protect", marks=IN_RELEASE)]
-)
-@pytest.mark.parametrize("copied", ["snapshots", pytest.param("everything", marks=IN_RELEASE)])
+@IN_RELEASE
+@pytest.mark.parametrize("protects", [False, True], ids=["cp", "protect"])
+@pytest.mark.parametrize("copied", ["snapshots", "everything"])
 def test_init_cluster_at_a_new_site_ends_restorable(
     site, source, steps_of, paste, tmp_path, protects, copied
 ):
@@ -207,6 +206,7 @@ def test_the_default_server_has_short_commands(site, source, steps_of, monkeypat
     assert re.findall("neumann-admin (.*)", steps) == commands
 
 
+@IN_RELEASE
 @pytest.mark.parametrize("environ", [{}, {"NEUMANN_NODE__ID": "n1"}], ids=["flags", "the README's runbook"])
 def test_an_unknown_store_has_a_placeholder(site, source, steps_of, paste, environ):
     """Bug: a step named `backup --init` without options, which reaches the default server."""
@@ -274,6 +274,7 @@ def test_the_base_backup_of_a_clone_reaches_the_clone(site, source, steps_of, pa
         assert paste(with_repository) == ["backup", "archive-check"]
 
 
+@IN_RELEASE
 def test_a_clone_in_another_directory_uses_nothing_of_the_original(site, source, steps_of, paste, tmp_path):
     (tmp_path / "original").mkdir()
     original = Site(tmp_path / "original")

@@ -162,6 +162,7 @@ def migrate_postal_codes(db):
     return orders, since, until
 
 
+@pytest.mark.release("procedures")
 def test_nested_damage_is_found_and_repaired_from_the_shell(db, tmp_path):
     orders, since, _ = migrate_postal_codes(db)
     admin = ["env", "-C", tmp_path, BIN / "neumann-admin", "--data-dir", "data"]

@@ -103,7 +103,7 @@ def models(draw, depth=2):
     return model, st.fixed_dictionaries(values).map(lambda fields: model(**fields))
 
 
-@pytest.mark.integration
+@pytest.mark.release
 @settings(max_examples=100, derandomize=True, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.data())
 def test_generated_models_come_back_equal(data):

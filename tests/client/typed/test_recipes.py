@@ -171,6 +171,7 @@ def db(tmp_path_factory):
         yield db
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("place", PLACES)
 @pytest.mark.parametrize("library", ["dataclass", "pydantic"])
 @pytest.mark.parametrize("recipe", RECIPES)

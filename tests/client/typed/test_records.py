@@ -118,6 +118,7 @@ def test_a_record_that_is_too_large_does_not_fail_the_write(tmp_path, caplog):
     assert "pages" in caplog.text
 
 
+@pytest.mark.integration
 def test_the_record_keeps_the_order_of_writes_and_merges_concurrent_models():
     async def script(db, _):
         orders = db.table("orders", Order)
