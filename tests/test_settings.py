@@ -112,7 +112,7 @@ def test_a_mark_with_an_unknown_part_fails_every_run(project):
     assert run(collect_command(project)).code == pytest.ExitCode.USAGE_ERROR
 
 
-@pytest.mark.integration
+@pytest.mark.release
 def test_a_file_is_imported_only_with_its_tier(project):
     (project / "tests/test_broken.py").write_text("import missing\npytestmark = pytest.mark.integration\n")
 

@@ -133,6 +133,7 @@ def test_the_store_of_a_replaced_directory_is_not_shared(tmp_path, shared):
         assert [row.key for row in new.scan("t")] == ["new"]
 
 
+@pytest.mark.release
 def test_the_latest_settings_win_within_one_process(tmp_path):
     def opened(value_bytes_max):
         return neumann.sync.open(tmp_path, shared=True, value_bytes_max=value_bytes_max)

@@ -71,7 +71,7 @@ write(db)
 class Cycle(NamedTuple):
     """What a program does after its first write.
 
-    `kind` is the store that CI runs it on. The other kinds run in the release tier.
+    `kind` is the store that the gate runs it on. The other kinds, and RARE_CYCLES, run in the release tier.
     """
 
     kind: str
@@ -158,6 +158,12 @@ write(db)
     "a long path": Cycle("shared", "write(db)", directory="long" * 40),
 }
 KINDS = {"in-process": {}, "shared": {"shared": True}, "protected": {"protect": "backups"}}
+RARE_CYCLES = {"a reload", "a refused open", "deleted sockets", "a long path", "a cell runs again"}
+
+
+def is_in_gate(name, kind):
+    """Return whether the gate runs this case. It has the common cycles, each with its own kind of store."""
+    return name not in RARE_CYCLES and kind == CYCLES[name].kind
 
 
 def keys(directory):
@@ -170,7 +176,7 @@ def keys(directory):
     ("cycle", "kind"),
     [
         pytest.param(
-            cycle, kind, id=f"{name}, {kind}", marks=() if kind == cycle.kind else pytest.mark.release
+            cycle, kind, id=f"{name}, {kind}", marks=() if is_in_gate(name, kind) else pytest.mark.release
         )
         for name, cycle in CYCLES.items()
         for kind in KINDS

@@ -20,7 +20,12 @@ MORNING = datetime(2024, 1, 15, 9, 30, tzinfo=UTC)
 
 
 @pytest.mark.parametrize(
-    ("tool", "first_clock"), [("freezegun", "real"), ("freezegun", "stopped"), ("time-machine", "stopped")]
+    ("tool", "first_clock"),
+    [
+        pytest.param("freezegun", "real", marks=pytest.mark.release),
+        ("freezegun", "stopped"),
+        pytest.param("time-machine", "stopped", marks=pytest.mark.release),
+    ],
 )
 def test_an_application(tmp_path, tool, first_clock):
     """stopped_clock_app.py has the assertions. `first_clock` is the clock during its first use of a store."""

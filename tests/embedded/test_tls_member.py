@@ -28,6 +28,7 @@ def printed_rejoin(db):
     return shlex.split(advised[1]) if advised else []
 
 
+@pytest.mark.release("procedures")
 def test_the_printed_rejoin_works_as_long_as_the_members_can_be_asked(tmp_path):
     """Bug: the command lacked --data-dir, and was refused even with it, because it had no certificate."""
     keys = tmp_path / "keys"

@@ -168,10 +168,8 @@ def test_three_fastapi_instances_with_tls_and_s3(tmp_path, monkeypatch):
         assert [instance.request("GET", "/carts") for instance in instances.values()] == [carts] * 3
 
 
-@pytest.mark.parametrize(
-    "preload",
-    [pytest.param("--preload", id="preload"), pytest.param("", marks=pytest.mark.release, id="no preload")],
-)
+@pytest.mark.release
+@pytest.mark.parametrize("preload", ["--preload", ""], ids=["preload", "no preload"])
 def test_flask_under_gunicorn_without_a_volume(tmp_path, preload):
     (tmp_path / "preloaded.py").write_text(PRELOADED)
     module = "preloaded" if preload else "flask_service"

@@ -105,7 +105,7 @@ async def test_a_link_that_is_always_busy_delays_the_first_backup_only_until_it_
     assert cluster.manifests()
 
 
-@pytest.mark.integration
+@pytest.mark.release
 @simulated
 async def test_a_backlog_does_not_hide_a_first_backup_that_fails(cluster):
     host = new_host(cluster)

@@ -708,7 +708,7 @@ def assert_indexes_match_scans(rng, view, tables, names, statements):
     assert statements_with_index > len(statements) / 10
 
 
-@pytest.mark.parametrize("seed", range(len(ODD_VALUES)))
+@pytest.mark.parametrize("seed", [*range(2), *in_release("campaigns", range(2, len(ODD_VALUES)))])
 def test_indexes_on_aged_tables(tmp_path, seed):
     rng = random.Random(seed)
     view, _ = aged_tables(rng, tmp_path, ODD_VALUES[seed % len(ODD_VALUES)])

@@ -201,7 +201,7 @@ def valid_statements(rng, sqlite, count, *, is_explicit):
         yield sql, rows
 
 
-@pytest.mark.parametrize("seed", [*range(2), *in_release("campaigns", range(2, 12))])
+@pytest.mark.parametrize("seed", [0, *in_release("campaigns", range(1, 12))])
 def test_a_statement_has_the_answer_of_sqlite_or_is_told_to_qualify(seed):
     rng = random.Random(seed)
     view, sqlite = tables_in_both(rng)

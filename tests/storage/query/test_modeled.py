@@ -23,6 +23,7 @@ from neumann.storage.query.lookup import IndexCopy
 from neumann.storage.query.modeled import parse_modeled
 from neumann.storage.store.view import View
 from tests.support.query_state import SECOND_NS, index_of, run_with
+from tests.support.tiers import in_release
 
 OPERATORS = {"<": lt, "<=": le, ">": gt, ">=": ge, "=": eq, "!=": ne}
 SHORT = "0 0.00 -0.10 0.10 0.20 0.30 -0.30 2.5 2.50 9.5 9.50 100 100.00 1E+2 1E+3 250.00 1E-7 999999.99 -250"
@@ -175,7 +176,7 @@ def assert_results(table, statements, parse):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("mode", ["scanned", "indexed", "long"])
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, *in_release("campaigns", [1])])
 def test_decimals(seed, mode):
     rng = random.Random(seed)
     constants = [*map(Decimal, SHORT.split())]
@@ -192,7 +193,7 @@ def test_decimals(seed, mode):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("is_indexed", [False, True])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *in_release("campaigns", [1, 2])])
 def test_times(seed, is_indexed):
     rng = random.Random(seed)
     zones = [UTC, UTC, timezone(timedelta(hours=5, minutes=30)), timezone(timedelta(hours=-11))]
