@@ -116,6 +116,7 @@ with neumann.sync.open({data!r}, protect="repo", restore_if_missing=True) as db:
     return subprocess.check_output([sys.executable, "-c", job], cwd=root, env=environment, text=True).strip()
 
 
+@pytest.mark.release
 def test_one_run_with_a_fast_clock_blocks_no_later_run(tmp_path):
     for run, ahead_s in enumerate([0, DAY_S, 0, 0], 1):
         assert run_job(tmp_path, f"data{run}", "db.increment('t', 'runs')", ahead_s) == str(run)
