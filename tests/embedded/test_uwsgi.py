@@ -81,8 +81,15 @@ def wait_until_settled(server, starts):
     """Wait until the master has handled SAFE, which is the last message of each of the node's `starts`."""
     server.wait_until(lambda: server.log.read_text().count("SAFE") >= starts, 120, "SAFE")
 
-    threads = Path(f"/proc/{server.pid}/task")
-    wait_until(lambda: all("(sleeping)" in (thread / "status").read_text() for thread in threads.iterdir()))
+    wait_until(lambda: are_all_threads_asleep(server.pid), "the master is idle")
+
+
+def are_all_threads_asleep(pid):
+    threads = Path(f"/proc/{pid}/task").iterdir()
+    try:
+        return all("(sleeping)" in (thread / "status").read_text() for thread in threads)
+    except FileNotFoundError, ProcessLookupError:  # A thread has just ended.
+        return False
 
 
 def visit(url):
