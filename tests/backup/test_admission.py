@@ -16,7 +16,7 @@ from tests.support.repositories import created
 pytestmark = pytest.mark.integration
 
 
-@pytest.mark.release("procedures")
+@pytest.mark.costly("data loss")
 def test_a_disk_copy_stores_no_backup_next_to_the_log_of_the_original(tmp_path, monkeypatch):
     server = Server(tmp_path / "node")
     repo = tmp_path / "repo"

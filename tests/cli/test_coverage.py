@@ -202,7 +202,7 @@ def test_a_stopped_node_knows_what_was_archived(
         assert "the cluster has archived its log up to index" in output, (name, output)
 
 
-@pytest.mark.release("procedures")
+@pytest.mark.costly("data loss")
 def test_a_copy_of_the_cluster_has_archived_other_rows(
     sole_node: Server, local_admin: Admin, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

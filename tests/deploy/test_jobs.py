@@ -14,6 +14,7 @@ from tests.deploy import DEPLOY
 from tests.support.bits import flip
 from tests.support.cluster import BIN, run
 from tests.support.months import Months
+from tests.support.tiers import in_release
 
 pytestmark = pytest.mark.integration
 
@@ -50,8 +51,8 @@ def test_the_drill_fails_until_the_repair(tmp_path):
     assert run_job(script, replaced).code == 0
 
 
-@pytest.mark.release("procedures")
-@pytest.mark.parametrize("job", ["periodic", "kubernetes"])
+@pytest.mark.costly("data loss")
+@pytest.mark.parametrize("job", ["periodic", *in_release("procedures", ["kubernetes"])])
 def test_an_off_site_job_keeps_failing_and_still_expires(tmp_path, job):
     """Bug: the job passed in its second run, which Kubernetes starts immediately after the first."""
     months, target = Months(tmp_path), tmp_path / "target"

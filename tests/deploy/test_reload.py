@@ -13,7 +13,7 @@ from tests.support import programs
 from tests.support.cluster import BIN, Cluster, run
 from tests.support.polling import wait_until
 
-pytestmark = pytest.mark.release("procedures")
+pytestmark = pytest.mark.integration
 
 OLD_TOKEN = "leaked-0123456789"
 NEW_TOKEN = "fresh-01234567890"
@@ -30,6 +30,7 @@ def accepts(node, token):
     return run(["curl", "-sf", "--oauth2-bearer", token, f"{node.admin_url}/admin/status"]).code == 0
 
 
+@pytest.mark.costly("a leak")
 def test_a_reload_applies_a_replaced_token_and_reports_a_refusal(tmp_path):
     """Bug: the node refused the reload's new token, and kept accepting the old one."""
     programs.require("curl")

@@ -87,7 +87,7 @@ def test_jobs_fail_without_harm_while_the_node_is_down(site: StandardToolsSite) 
         assert ended.code == 0, ended.out + ended.err
 
 
-@pytest.mark.release("procedures")
+@pytest.mark.costly("a leak")
 def test_no_job_copies_plain_rows_beside_an_encrypted_repository(site: StandardToolsSite) -> None:
     """Bug: the jobs copied plain rows, and the tarballs also had the key."""
     site.put("bern", 2)
@@ -102,7 +102,7 @@ def test_no_job_copies_plain_rows_beside_an_encrypted_repository(site: StandardT
         assert backup_files(site) == before, section
 
 
-@pytest.mark.release("procedures")
+@pytest.mark.costly("a leak")
 def test_a_key_of_wal_push_stops_the_jobs_but_an_empty_setting_does_not(site: StandardToolsSite) -> None:
     """Bug: the jobs missed the former, and copied plain rows. They took the latter for a key."""
     node = site.cluster["n1"]
@@ -120,7 +120,7 @@ def test_a_key_of_wal_push_stops_the_jobs_but_an_empty_setting_does_not(site: St
         site.must_run_recipe(section, "n1")
 
 
-@pytest.mark.release("procedures")
+@pytest.mark.costly("a leak")
 def test_a_key_that_only_the_environment_of_the_service_names_stops_the_jobs(site: StandardToolsSite) -> None:
     """Bug: the jobs read only the configuration file, and copied plain rows."""
     node = site.cluster["n1"]
@@ -136,7 +136,7 @@ def test_a_key_that_only_the_environment_of_the_service_names_stops_the_jobs(sit
         assert "refusing an unencrypted copy" in site.run_recipe(section, "n1").err, section
 
 
-@pytest.mark.release("procedures")
+@pytest.mark.costly("data loss")
 def test_a_job_fails_if_one_of_its_later_steps_does(site: StandardToolsSite) -> None:
     before = backup_files(site)
 

@@ -351,7 +351,7 @@ def test_a_long_key_can_be_read_whole(browser, store):
     assert browser.run("return detail.scrollWidth <= detail.clientWidth")
 
 
-@pytest.mark.release
+@pytest.mark.costly("a fault that 0.21.0 fixes")
 def test_failed_jobs_lead_to_their_errors_and_to_their_retry(browser, store):
     db, url = store
     names = '<b>"mail" & co', "--other"
