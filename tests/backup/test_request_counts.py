@@ -125,6 +125,7 @@ def test_a_listing_reads_the_manifest_and_record_of_each_backup_once(directory: 
     assert {count for key, count in bucket.downloads.items() if key.startswith(directory)} == {1}
 
 
+@pytest.mark.release
 def test_a_drill_reads_the_log_once_and_in_parallel(bucket, admin) -> None:
     bucket.latency_s = 0.005
     assert admin("drill").code == 0

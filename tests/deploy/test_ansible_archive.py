@@ -26,6 +26,7 @@ def admin_of(node):
     return lambda *words: CompletedProcess(words, *run_admin(words, node.environ, pytest.MonkeyPatch()))
 
 
+@pytest.mark.release("procedures")
 def test_a_missing_mount_fails_the_check_but_a_corrupt_backup_does_not(tmp_path):
     repository, mount_point = tmp_path / "repository", tmp_path / "mnt"
     created(repository)

@@ -23,6 +23,7 @@ def test_the_advice_of_real_nodes_recovers_the_cluster(tmp_path: Path) -> None:
     assert outcome.is_good, outcome.story
 
 
+@pytest.mark.release("procedures")
 @pytest.mark.parametrize(
     ("command", "changed"),
     [

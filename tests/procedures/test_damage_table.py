@@ -95,6 +95,7 @@ def newest_manifest(member: Member) -> Path:
     return max(member.data.glob("store/*.manifest"), key=lambda path: int(path.name.partition("-")[0]))
 
 
+@pytest.mark.release("procedures")
 @pytest.mark.parametrize("published", [True, False])
 def test_a_node_recovers_from_a_corrupt_newest_manifest(sole_voter: Member, *, published: bool) -> None:
     """Bug: the node did not start, although it could replay its log from the older manifest."""

@@ -202,6 +202,7 @@ def test_a_mistake_is_named_before_a_failover(name, tmp_path, request, monkeypat
         assert restored.json["restored"]["rows"] == site.rows
 
 
+@pytest.mark.release("procedures")
 def test_archive_check_writes_nothing_into_an_empty_mount_point(tmp_path, monkeypatch):
     """Bug: it created a data key there."""
     empty, key = tmp_path / "empty", str(tmp_path / "key")

@@ -262,6 +262,7 @@ def test_a_clone_in_its_configured_directory(site, source, steps_of, paste, tmp_
         assert paste(steps, **original) == ["resume-writes", "archive-check"]
 
 
+@pytest.mark.release("procedures")
 def test_the_base_backup_of_a_clone_reaches_the_clone(site, source, steps_of, paste):
     """Bug: the step named `backup --init` without options, which reaches the default server."""
     site.configure("wal", "archive_command", site.archive_command)

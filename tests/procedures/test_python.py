@@ -54,6 +54,7 @@ def disposable_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Clu
     yield from run_cluster(tmp_path_factory.mktemp("disposable"))
 
 
+@pytest.mark.release("procedures")
 async def test_a_watcher_and_a_reader_leave_a_leader_that_is_silent(cluster):
     """Bug: a dead machine closes no connection, so clients waited until `timeout_s`, and then failed."""
     leader = cluster.leader()
@@ -114,6 +115,7 @@ def test_the_commands_read_the_store_of_the_examples(topic: str, tmp_path: Path)
         assert pattern(typed.printed).fullmatch(output), output
 
 
+@pytest.mark.release("procedures")
 @pytest.mark.parametrize("path", EXAMPLES, ids=lambda path: path.name)
 def test_example(path: Path, cluster: Cluster, tmp_path: Path) -> None:
     usage = re.search(

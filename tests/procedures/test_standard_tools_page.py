@@ -121,6 +121,7 @@ def test_unpacking_a_copy_of_a_compressed_archive(tmp_path: Path) -> None:
         site.close()
 
 
+@pytest.mark.release("procedures")
 def test_a_compressed_archive(tmp_path: Path) -> None:
     """A restore from the page's compressed archive prints a command, after which the restore works."""
     archive = tmp_path / "backup/wal"

@@ -94,6 +94,7 @@ def values(db: neumann.sync.Store, table: str) -> dict[str, object]:
     return {row.key: row.value for row in db.scan(table)}
 
 
+@pytest.mark.release("procedures")
 def test_undo_what_one_program_wrote(db: neumann.sync.Store, tmp_path: Path) -> None:
     rows = {str(number): {"tenant": number % 3} for number in range(60)}
     db.batch([neumann.Put(table, *row) for table in ("customers", "orders") for row in rows.items()])
@@ -128,6 +129,7 @@ def test_a_field_was_overwritten(db: neumann.sync.Store, tmp_path: Path) -> None
     assert values(db, "orders") == orders
 
 
+@pytest.mark.release("procedures")
 def test_start_from_the_damaged_field(db: neumann.sync.Store, tmp_path: Path) -> None:
     users = {
         str(number): {"role": "editor" if number % 4 else "viewer", "phone": "old"} for number in range(20)
@@ -305,6 +307,7 @@ def transfer(tx: neumann.SyncTransaction, key: str, source: str, target: str, am
     tx.put("transfers", key, {"source": source, "target": target, "amount": amount})
 
 
+@pytest.mark.release("procedures")
 def test_transactions_were_wrong(db: neumann.sync.Store, tmp_path: Path) -> None:
     db.batch([neumann.Put("accounts", name, {"balance": 100}) for name in ("ann", "bob", "eve", "fees")])
 

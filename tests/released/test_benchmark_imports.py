@@ -12,5 +12,6 @@ MODULES = (
 )
 
 
+@pytest.mark.release("benchmarks")
 def test_they_import_nothing_that_the_release_lacks(tmp_path):
     run_in(check_out(tmp_path, LAST), f"from bench.harness import {', '.join(MODULES)}")

@@ -38,7 +38,7 @@ def test_the_changelog_names_every_break() -> None:
     assert [fact for fact in broken if not is_announced(fact, changelog)] == []
 
 
-@pytest.mark.integration
+@pytest.mark.release("upgrades")
 def test_a_new_record_has_every_kind_of_fact_and_no_break() -> None:
     recorded = shown_facts()
 

@@ -14,6 +14,7 @@ from tests.support.releases import LAST, check_out, run_in
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.release("upgrades")
 def test_a_client_works_before_and_after_the_upgrade_of_its_node(tmp_path, tmp_path_factory, monkeypatch):
     old = check_out(tmp_path_factory.mktemp("old"), LAST)
     file = tmp_path / "rows.csv"

@@ -115,6 +115,7 @@ def test_the_page_opens_on_the_writers_and_undoes_one(browser, store, tmp_path):
     assert_fits_a_phone(browser)
 
 
+@pytest.mark.release
 def test_a_group_gives_the_command_that_repairs_one_field(browser, store, tmp_path):
     db, url = store
     # All totals are zeroed by mistake, and afterwards the orders are paid.
@@ -136,6 +137,7 @@ def test_a_group_gives_the_command_that_repairs_one_field(browser, store, tmp_pa
     assert [row.value for row in db.scan("orders")] == [{"total": 70, "paid": True}] * len(keys)
 
 
+@pytest.mark.release
 def test_the_command_of_a_group_spares_other_groups_with_the_same_field(browser, store, tmp_path):
     db, url = store
     # A correct update of "price" and "sale" comes between two wrong updates of "price" alone.

@@ -70,6 +70,7 @@ def copy(browser: Browser, box: str) -> str:
     return browser.clipboard()
 
 
+@pytest.mark.release
 def test_paging_keeps_the_focus_and_a_link_can_page_back(browser, store):
     """Bug: Next was disabled while a page loaded, and so lost the focus."""
     _, url = store

@@ -303,7 +303,13 @@ def check_recovery_commands(cluster, path, fault):
 
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("layout", LAYOUTS)
-@pytest.mark.parametrize("node_count", [1, 3], ids=["sole voter", "member of three"])
+@pytest.mark.parametrize(
+    "node_count",
+    [
+        pytest.param(1, id="sole voter"),
+        pytest.param(3, id="member of three", marks=pytest.mark.release("campaigns")),
+    ],
+)
 def test_every_file(node_count, layout, fault):
     disks = stopped_disks(node_count, layout)
     assert passes_verification(disks[-1])

@@ -216,6 +216,7 @@ async def commit_to_new_leaders(world):
     workload.check()
 
 
+@pytest.mark.release("planted")
 def test_a_leader_that_checks_too_early_is_found(monkeypatch):
     def simulate():
         for seed in range(3):

@@ -222,6 +222,7 @@ async def test_a_lost_segment_before_the_newest_backup_is_uploaded_after_the_nex
     assert verify(repository, FULL, env=env).ok
 
 
+@pytest.mark.release
 @simulated
 async def test_expired_segments_are_not_uploaded_again(cluster):
     await cluster.start(backend=Unversioned, keep_full_days=1, keep_snapshot_days=1)

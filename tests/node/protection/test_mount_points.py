@@ -127,6 +127,7 @@ async def test_the_printed_remedy_helps_if_a_wrong_clock_makes_a_new_mark_look_o
     await assert_protected(cluster)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("nodes", [1, 3])
 @simulated
 async def test_a_directory_may_be_created_long_before_protect_names_it(cluster, nodes):

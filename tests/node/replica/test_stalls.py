@@ -196,6 +196,7 @@ async def test_a_leader_whose_applying_stalls_hands_over(
         await _expect_handover(running, leader, caplog)
 
 
+@pytest.mark.release
 async def test_a_leader_whose_flushes_stall_hands_over(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

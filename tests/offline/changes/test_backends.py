@@ -14,6 +14,7 @@ from tests.support.histories import Cluster
 pytestmark = pytest.mark.integration
 
 
+@pytest.mark.release
 def test_an_encrypted_repository(location, tmp_path):
     source = tmp_path / "source"
     cluster = Cluster.fresh(RealDisk(), str(tmp_path), archive=f"{source}/wal")
