@@ -6,6 +6,7 @@ from neumann.client.reads import PagedScan
 from neumann.client.watch import Watch
 from neumann.errors import NeumannError
 from tests.campaigns.sim.planted import run_until_failure
+from tests.sim import coordinating
 from tests.sim.checkers.violation import Violation
 
 pytestmark = pytest.mark.release("planted")
@@ -22,6 +23,8 @@ def test_a_listing_that_an_outage_cuts_short(monkeypatch):
             return iter(())
 
     monkeypatch.setattr(PagedScan, "next_page", end_at_an_error)
+    # With the usual share, an outage meets a listing too rarely for the few seeds of this search.
+    monkeypatch.setattr(coordinating, "_COMPACTED_SHARE", 0.9)
 
     error = run_until_failure("crash", "weather")
 
