@@ -84,15 +84,14 @@ def write_refusal(disk: Disk, config: Config) -> RefusedByState | None:
 
 
 def record_key(disk: Disk, config: Config) -> None:
-    """Remember that a node process has an encryption key. A full disk does not prevent the start.
+    """Remember that the application has an encryption key. A full disk does not prevent the start.
 
     A command that opens the stopped store lacks that setting, and must not take a backup in clear text.
     """
-    root = config.node.data_dir
-    if not config.backup.encryption_key_file or local.had_key(root):
+    path = local.key_note(config.node.data_dir)
+    if not config.backup.encryption_key_file or disk.exists(path):
         return
 
-    path = f"{local.run_directory(root)}/{local.HAD_KEY}"
     try:
         write_durable(disk, path, b"")
     except OSError as error:
