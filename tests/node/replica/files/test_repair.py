@@ -14,6 +14,7 @@ import logging
 import os
 import shutil
 import socket
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from http import HTTPStatus
 from pathlib import Path
@@ -28,7 +29,17 @@ from neumann.node.replica.files.scrub import Scrub
 from neumann.storage.wal.verify import SegmentSummary
 from tests.node.replica.corrupting import ROWS, run_scrub, table_files, with_a_snapshot, write_stale
 from tests.support.bits import flip
-from tests.support.nodes import TIMEOUT_S, cluster, config_of, keys_of, leads, one_node, start, write_rows
+from tests.support.nodes import (
+    TIMEOUT_S,
+    cluster,
+    config_of,
+    configs_of,
+    keys_of,
+    leads,
+    one_node,
+    start,
+    write_rows,
+)
 from tests.support.polling import until
 
 pytestmark = pytest.mark.integration
@@ -106,6 +117,36 @@ async def test_a_read_of_a_block_that_no_peer_has_fails_with_a_remedy(tmp_path: 
         # Once the file is intact again, reads work without a restart.
         flip(path, 100)
         assert len(await keys_of(node)) == 50
+
+
+async def test_a_sole_voter_is_first_told_to_start_its_learner(tmp_path: Path) -> None:
+    """Bug: the first step was a restore, and without backups the last one lost writes."""
+    voter_config, learner_config = (
+        replace(config, raft=replace(config.raft, auto_promote=False)) for config in configs_of(tmp_path, 2)
+    )
+    async with AsyncExitStack() as stack:
+        voter = await start(voter_config)
+        stack.push_async_callback(voter.stop)
+
+        # The learner receives a table file, and stops.
+        learner = await start(learner_config)
+        try:
+            await until(lambda: leads(voter.node) and learner.node.replica is not None, "both are members")
+            await with_a_snapshot([voter, learner])
+        finally:
+            await learner.stop()
+        flip(largest_table(tmp_path, "n1"), 100)
+
+        with pytest.raises(Corrupt) as failure:
+            await voter.node.scan("t")
+        first_step, *_ = failure.value.remedy.split(";")
+        assert "learner" in first_step
+
+        learner = await start(learner_config)
+        stack.push_async_callback(learner.stop)
+        await until(lambda: learner.node.replica is not None, "the learner has opened its files")
+        await run_scrub(voter.node)
+        assert len(await keys_of(voter.node)) == ROWS
 
 
 @pytest.mark.parametrize("found_by", ["read", "scrub"])
