@@ -275,6 +275,14 @@ def test_a_snapshot_is_finished_before_the_command_closes_the_store(admin, stopp
     assert admin("export", "doomed", "--snapshot", stopped).json["key"] == "k"
 
 
+def test_an_import_that_was_refused_does_not_advise_a_repetition(admin):
+    """Bug: it printed "0 rows written; run it again for the rest" before the error."""
+    refused = admin("import", "rows.jsonl", "--data-dir", "mistyped")
+
+    assert refused.code == UNAVAILABLE
+    assert "run it again" not in refused.out + refused.err
+
+
 def test_an_import_outlasts_a_replacement_of_its_node_process(admin, stopped, monkeypatch):
     """An application that starts replaces that process, whose socket refuses connections meanwhile."""
     connect = local.connect
