@@ -10,6 +10,7 @@ from neumann.backup.data_directory.adopt import (
     read_identity,
 )
 from neumann.backup.restore.destination import RestorePlan
+from neumann.env import local
 from neumann.env.interfaces import Disk, Env
 from neumann.errors import Corrupt, RefusedByState, WrongHistory
 from neumann.format import names
@@ -53,7 +54,8 @@ def refuse_changed(disk: Disk, paths: Paths, index: int | None) -> None:
 
 def _require_empty(disk: Disk, paths: Paths, allowed: frozenset[str]) -> None:
     """Raise RefusedByState if the `--to` directory has entries other than the `allowed` ones."""
-    if set(disk.list(paths.root)) - allowed - names.OF_FILE_SYSTEM:
+    # The note of a key holds no state, and `rm -r DIR/*` leaves it behind.
+    if set(disk.list(paths.root)) - allowed - names.OF_FILE_SYSTEM - {local.KEY_NOTE}:
         raise RefusedByState(
             f"--to {paths.root} is not empty", remedy="name a new directory", detail={"reason": "not_empty"}
         )
