@@ -19,6 +19,7 @@ import signal
 import socket
 import ssl
 import subprocess
+import sys
 import time
 from pathlib import Path
 
@@ -198,7 +199,8 @@ class Emulator:
         # Then it runs the container's command as the pod's user.
         user = ["setpriv", f"--reuid={security['runAsUser']}", f"--regid={security['runAsGroup']}"]
         user += [f"--groups={security['fsGroup']}", "--no-new-privs", "--pdeathsig=KILL"]
-        if subprocess.run([*user, "test", "-r", neumann.__file__]).returncode:  # a checkout in a private home
+        # The checkout or the interpreter may be in a private home.
+        if subprocess.run([*user, "test", "-r", neumann.__file__, "-a", "-x", sys.executable]).returncode:
             user += ["--inh-caps=+dac_read_search", "--ambient-caps=+dac_read_search"]
         arguments = [_expand(argument, environ) for argument in container["args"]]
         steps += ["cd /var/lib/neumann", f"exec {shlex.join([*user, *arguments])}"]
