@@ -205,6 +205,7 @@ def test_a_path_on_the_node_is_not_opened_here(admin, tmp_path, monkeypatch, loc
     assert printed_command(ended.err)[-2:] == ["--repo", location]
 
 
+@pytest.mark.costly("data loss: a check passes with the backup of another cluster")
 def test_a_repository_of_another_cluster_is_not_taken_for_the_nodes(site, tmp_path, monkeypatch):
     """Bug: `export` printed the other cluster's rows, and `backup-verify` passed with its backup.
 
