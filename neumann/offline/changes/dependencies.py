@@ -29,7 +29,8 @@ def needed_entries(
 ) -> set[int] | None:
     """Return the indexes of the entries whose conditions decide the selected changes after `start_index`.
 
-    Returns None if there are too many dependencies. The replay must then evaluate all conditions.
+    Returns None if there are too many dependencies, or rows that reserved.py may warn about. The replay must
+    then evaluate all conditions.
     """
     # The rows that the replay must get right, each by its `_row_id`.
     needed_rows = set() if selection.key is None else {command.expiry_key(*selection.row)}
@@ -46,6 +47,10 @@ def needed_entries(
         steps = steps_of(entry)
         writes = [step for step in steps if step[0] != CHECK]
         if is_observed:
+            # A diff reads the last state of such a row, which may depend on a later entry that looked like a
+            # real lock's, and was skipped.
+            if _writes_reserved_row(writes, selection):
+                return None
             needed_rows.update(_observed_rows(entry, writes, selection))
         if (
             is_conditional
@@ -71,16 +76,18 @@ def _is_plain_write_elsewhere(entry: object, selection: RowSelection) -> bool:
     return False
 
 
+def _writes_reserved_row(writes: list[Step], selection: RowSelection) -> bool:
+    """Return whether these writes may change a row that reserved.py warns about."""
+    keys = keys_without_lease({address for _, address, _, _ in writes})
+    return any(selection.leaves_out(LOCK_TABLE, key) for key in keys)
+
+
 def _observed_rows(entry: Command, writes: list[Step], selection: RowSelection) -> list[str]:
     """Return the `_row_id` of each row that is read to describe this entry's changes.
 
-    There are none unless the entry may change a selected row, or one that reserved.py warns about.
+    There are none unless the entry may change a selected row.
     """
-    selected = [
-        command.expiry_key(LOCK_TABLE, key)
-        for key in keys_without_lease({address for _, address, _, _ in writes})
-        if selection.leaves_out(LOCK_TABLE, key)
-    ]
+    selected = []
     removed_records = []
     for _, address, _, packed in writes:
         table, key = split_row_key(address)

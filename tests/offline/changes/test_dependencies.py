@@ -41,6 +41,8 @@ class Traffic:
         self.session = 0
         self.sent = []
         self._frame = []
+        # A permanent row in `locks` causes a full replay for a question about all tables, so half have none.
+        self._rows = ROWS if seed % 2 else USER_ROWS
 
     def revision(self, row):
         """Return the revision of a row, or 0 if it is absent."""
@@ -116,7 +118,7 @@ class Traffic:
         rng = self.rng
         dice = rng.random()
         with_expiry_record = [
-            row for row in rng.sample(ROWS, 5) if self.revision((EXPIRY_TABLE, expiry_key(*row)))
+            row for row in rng.sample(self._rows, 5) if self.revision((EXPIRY_TABLE, expiry_key(*row)))
         ]
 
         if dice < 0.1 and self.sent:
@@ -130,10 +132,11 @@ class Traffic:
         elif dice < 0.27 and with_expiry_record and self.session:
             # A client deletes an expiry record within a batch.
             self.send(
-                Delete(EXPIRY_TABLE, expiry_key(*with_expiry_record[0])), self._operation(rng.choice(ROWS))
+                Delete(EXPIRY_TABLE, expiry_key(*with_expiry_record[0])),
+                self._operation(rng.choice(self._rows)),
             )
         else:
-            rows = rng.sample(ROWS, rng.choice((1, 1, 2, 3)))
+            rows = rng.sample(self._rows, rng.choice((1, 1, 2, 3)))
             self.send(*map(self._operation, rows), has_session=dice < 0.85)
 
     def _operation(self, row):
@@ -210,6 +213,20 @@ def test_a_table_that_only_other_entries_wrote_is_not_reported_as_missing(tmp_pa
 
     assert traffic.repo.diff(since, tables=["old", "new"]).notes == ()
     assert traffic.repo.diff(since, tables=["mistyped"]).notes
+
+
+def test_a_failed_attempt_to_lock_does_not_change_a_permanent_row(tmp_path):
+    """Bug: its condition was skipped, so the diff warned of a row that had kept its value."""
+    traffic = Traffic(tmp_path)
+    traffic.send(Put("locks", "front", "shut"))
+    traffic.commit()
+    traffic.back_up()
+    traffic.send(Put("locks", "front", "shut"))
+    traffic.send(Put("locks", "front", {}, if_absent=True, expires_in=60))
+    traffic.commit()
+    traffic.cluster.seal()
+
+    assert traffic.repo.diff(traffic.session).warnings == ()
 
 
 def test_plain_writes_of_other_rows_are_not_taken_apart(tmp_path):
