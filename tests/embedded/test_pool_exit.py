@@ -49,7 +49,7 @@ def wait_for_end_of_node():
         time.sleep(0.05)
 
 def delete_data():
-    os.rename("data", "tmp/deleted")  # Unlike `rmtree`, this can't collide with the node's writes.
+    os.rename("data", "deleted")  # Unlike `rmtree`, this can't collide with the node's writes.
 
 def kill_node():
     os.kill(int(Path("data/lock").read_text()), signal.SIGKILL)

@@ -194,7 +194,7 @@ def test_an_exit_without_close_names_the_remedy_too(repo):
 
     ended = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True)
 
-    errors = [line for line in ended.stderr.splitlines() if "; keep " in line]
+    errors = [line for line in ended.stderr.splitlines() if "failed at exit" in line]
     assert errors
     assert all(".create()" in error for error in errors), errors
 

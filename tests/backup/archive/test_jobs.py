@@ -52,13 +52,16 @@ def location(
     return copy, name
 
 
+def run_aws(*arguments: str) -> None:
+    # In the checkout, .python-version would hide an `aws` that pyenv has for another Python.
+    subprocess.run([*remotes.aws_command(), *arguments], check=True, cwd="/")
+
+
 def upload(location: tuple[Path, str]) -> None:
     """Upload the local copy to the bucket. The SSH host is this machine, and reads the copy itself."""
     copy, name = location
     if name.startswith("s3://"):
-        subprocess.run(
-            [*remotes.aws_command(), "s3", "cp", "--quiet", "--recursive", str(copy), name], check=True
-        )
+        run_aws("s3", "cp", "--quiet", "--recursive", str(copy), name)
 
 
 def restore_to_index(source: str, target: Path, jobs: int, index: int) -> None:
@@ -103,9 +106,7 @@ def test_a_missing_and_a_corrupt_file_are_distinguished(
     # The same segment is missing.
     segment.unlink()
     if remote.startswith("s3://"):
-        subprocess.run(
-            [*remotes.aws_command(), "s3", "rm", "--quiet", f"{remote}/{segment.name}"], check=True
-        )
+        run_aws("s3", "rm", "--quiet", f"{remote}/{segment.name}")
     with pytest.raises(ArchiveGap):
         restore_to_index(remote, tmp_path / "gap", jobs=5, index=index)
 

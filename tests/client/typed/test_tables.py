@@ -108,7 +108,7 @@ async def use(db: neumann.Store, blocking: neumann.sync.Store, plain: neumann.Ro
     for row in blocking.table("users", User).scan():
         assert_type(row.value, User)
     await db.table("users", User).put("a", "text")  # type: ignore[arg-type]
-    blocking.table("users", User).put_many({"a": "text"})  # type: ignore[dict-item]
+    blocking.table("users", User).put_many({"a": "text"})  # type: ignore[arg-type]
     assert_type(blocking.table("pages"), neumann.SyncTable[Any])
 """)
     command = [sys.executable, "-m", "mypy", "--strict", tmp_path / "program.py"]
