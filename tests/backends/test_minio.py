@@ -154,7 +154,8 @@ def test_the_lock_of_an_old_table_file_is_extended(minio):
         **table, Retention={"Mode": "COMPLIANCE", "RetainUntilDate": now + timedelta(days=1)}
     )
 
+    # In the checkout, .python-version would hide an `aws` that pyenv has for another Python.
     script = DEPLOY / "extend-locks"
-    must([script, "--endpoint-url", minio.environ["AWS_ENDPOINT_URL"]], minio.environ)
+    must(["env", "-C", "/", script, "--endpoint-url", minio.environ["AWS_ENDPOINT_URL"]], minio.environ)
 
     assert client.get_object_retention(**table)["Retention"]["RetainUntilDate"] > now + timedelta(days=21)
