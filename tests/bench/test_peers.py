@@ -48,7 +48,7 @@ def test_shared(tmp_path_factory):
     result = shared.measure(Stage(root, rounds=1, seconds=0.2, warmup_s=0.0, quick=True))
 
     # Five ratios need Valkey: three of put, and two of update.
-    ratios = 36 if is_installed("valkey-server") else 31
+    ratios = 38 if is_installed("valkey-server") else 33
     assert len(result.ratio_line().splitlines()) == ratios
     figures = result.to_json()
     assert figures["theirs"]["update_4_diskcache_per_s"] > 0
