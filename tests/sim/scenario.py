@@ -271,6 +271,10 @@ async def _replace_members(world: World) -> None:
         replaced = group.create_task(replacing.replace_some(world, world.random("replace")))
         group.create_task(world.client(1, is_reader=False).run(replaced.done, lambda: THINK_AHEAD_S))
 
+        # A node that misses two replacements may have no peer left, and then needs its operator.
+        operator = group.create_task(replacing.copy_peers_when_told(world))
+        replaced.add_done_callback(lambda _: operator.cancel())
+
 
 async def _script(
     world: World, kinds: tuple[str, ...], *, is_alone: bool, replaces: bool, may_meet: bool

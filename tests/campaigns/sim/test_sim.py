@@ -36,10 +36,10 @@ def assert_enough_work(report: Report) -> None:
 
 @pytest.mark.costly("the simulation seed of the default tier")
 @pytest.mark.parametrize(
-    "seed", [100, *in_integration([102]), *in_release("campaigns", [101, *range(103, 110)])]
+    "seed", [100, *in_integration([102]), *in_release("campaigns", [49, 101, *range(103, 110)])]
 )
 def test_a_seed(seed: int) -> None:
-    """These seeds are an arbitrary sample.
+    """These seeds are an arbitrary sample, except 49, in which a node misses the replacement of both peers.
 
     Any change of timing changes what a seed does, so a seed that has found a bug also needs a test that
     stages its situation.
